@@ -6,6 +6,7 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import cache
 from types import FrameType
 from typing import Any, NoReturn
@@ -22,7 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.snapshot import own_memory, whole_state
 from hf_decentral.engine import Gossip, consensus, gossip
-from hf_decentral.engine.all_reduce import bucket_mb
+from hf_decentral.engine.all_reduce import CODES, bucket_mb
 from hf_decentral.engine.gossip_handler import trained_by
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
@@ -251,12 +252,14 @@ def ddp_kwargs(
     handler: SyncHandler, own: DistributedDataParallelKwargs | None, model: nn.Module
 ) -> DistributedDataParallelKwargs:
     """Return the user's ``own`` DDP arguments, extended to pass the wrapped model to the handler."""
-    if own is None:
-        # Torch's own buckets are so large that most of their way does not hide behind backward.
-        own = DistributedDataParallelKwargs(bucket_cap_mb=min(handler.config.bucket_mb, bucket_mb(model)))
+    averaging = handler.config.averaging
+    if own is None or (averaging != "plain" and "bucket_cap_mb" not in own.to_kwargs()):
+        # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective.
+        size = min(handler.config.bucket_mb, max(bucket_mb(model), 0 if averaging in CODES else 1))
+        own = replace(own or DistributedDataParallelKwargs(), bucket_cap_mb=size)
     if own.comm_hook != DDPCommunicationHookType.NO:
         raise SettingsError(
-            f"averaging={handler.config.averaging!r} was given to an Accelerator with "
+            f"averaging={averaging!r} was given to an Accelerator with "
             f"comm_hook={own.comm_hook.value}",
             "a model averages its gradients in one way",
             "leave comm_hook out of DistributedDataParallelKwargs, or averaging out of the plugin",

@@ -28,6 +28,7 @@ from hf_decentral.trainer.consensus import Consensus, Report
 from hf_decentral.trainer.elastic import ElasticTraining
 from hf_decentral.trainer.preemption import Preemptible
 from hf_decentral.trainer.residuals import KeptResiduals
+from hf_decentral.transport.messages import gather_small
 
 logger = logging.getLogger(__name__)
 # What judges or saves the model, and how errors call it.
@@ -182,6 +183,15 @@ class Decentralized(Preemptible):
         if own_loss and self.plugin.axis is not None and isinstance(items, torch.Tensor):
             items = data.mean_inside(items, self.accelerator)
         return batches, items
+
+    @_unless_stock
+    def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
+        """As stock, without the ring of all processes for which every step would wait."""
+        stock_gather, self.accelerator.gather = self.accelerator.gather, gather_small
+        try:
+            return super()._get_num_items_in_batch(batch_samples, device)
+        finally:
+            self.accelerator.gather = stock_gather
 
     # ---- the consensus ----
 

@@ -35,6 +35,7 @@ MAX_BYTES = 2**31
 _LENGTH = struct.Struct("<Q")
 _HEADER = struct.Struct("<Q?")  # of a gather: the length, and whether an error's text replaces the message
 _INLINE_BYTES = 247  # sent with the header, so that most gathers take one collective
+_SMALL_BYTES = 2**16  # up to which latency matters more than a copy for each receiver
 _DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 _SUPPORTED = "numbers, text, bytes, dense tensors, arrays, enums, and containers or dataclasses of them"
 
@@ -221,9 +222,26 @@ def _device_of(group: Any) -> torch.device:
     return torch.device(dist.distributed_c10d._get_object_coll_device(group))
 
 
+def gather_small(tensor: Tensor, group: Any = None) -> Tensor:
+    """Return a small tensor of every process, stacked. Collective.
+
+    torch's ``all_gather`` runs on a ring, and would pay the network's latency once for each process.
+    """
+    received = tensor.new_zeros((dist.get_world_size(group), *tensor.shape))
+    if tensor.is_cpu:
+        dist.all_to_all_single(received, tensor.expand_as(received).contiguous(), group=group)
+    else:  # NCCL can reduce on a tree, without buffers for every peer
+        received[dist.get_rank(group)] = tensor
+        dist.all_reduce(received, group=group)
+    return received
+
+
 def _gather_bytes(data: bytes, size: int, group: Any, device: torch.device) -> list[bytes]:
     with torch.inference_mode(False):  # gloo's threads cannot write to inference tensors
         own = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(device)
-        received = own.new_empty((dist.get_world_size(group), size))
-        dist.all_gather(list(received), own, group=group)
+        if size <= _SMALL_BYTES:
+            received = gather_small(own, group)
+        else:
+            received = own.new_empty((dist.get_world_size(group), size))
+            dist.all_gather(list(received), own, group=group)
     return [row.tobytes() for row in received.cpu().numpy()]

@@ -161,6 +161,7 @@ def _quiet(rank: int, folder: str) -> list[str]:
                     "all_gather",
                     "all_gather_into_tensor",
                     "all_reduce",
+                    "all_to_all_single",
                     "all_gather_object",
                     "broadcast",
                 ):

@@ -37,6 +37,7 @@ PARAMETERS: dict[Callable[..., Any], list[str]] = {
         *("self", "dataset", "description", "batch_size", "sampler_fn", "is_training", "dataloader_key"),
     ],
     Trainer.get_batch_samples: ["self", "epoch_iterator", "num_batches", "device"],
+    Trainer._get_num_items_in_batch: ["self", "batch_samples", "device"],
     Trainer.evaluation_loop: [
         *("self", "dataloader", "description", "prediction_loss_only", "ignore_keys", "metric_key_prefix"),
     ],
@@ -97,7 +98,10 @@ MENTIONS: dict[Any, tuple[str, ...]] = {
     ),
     Trainer.set_initial_training_values: ("num_train_epochs = sys.maxsize",),
     Trainer._run_epoch: ("self.state.epoch = epoch + (step + 1) / steps_in_epoch",),
-    Trainer._get_num_items_in_batch: ("if self.args.average_tokens_across_devices:",),
+    Trainer._get_num_items_in_batch: (
+        "if self.args.average_tokens_across_devices:",
+        "self.accelerator.gather(num_items_in_batch.to(device)).sum()",
+    ),
     Trainer.compute_loss: ("self.args.average_tokens_across_devices",),
     Trainer.save_model: ("self._save(output_dir)",),
     Trainer.evaluate: ("self.evaluation_loop(",),
