@@ -259,8 +259,7 @@ def ddp_kwargs(
         own = replace(own or DistributedDataParallelKwargs(), bucket_cap_mb=size)
     if own.comm_hook != DDPCommunicationHookType.NO:
         raise SettingsError(
-            f"averaging={averaging!r} was given to an Accelerator with "
-            f"comm_hook={own.comm_hook.value}",
+            f"averaging={averaging!r} was given to an Accelerator with comm_hook={own.comm_hook.value}",
             "a model averages its gradients in one way",
             "leave comm_hook out of DistributedDataParallelKwargs, or averaging out of the plugin",
         )
