@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.autograd.profiler import record_function
 
-from hf_decentral.errors import LaunchError
+from hf_decentral.errors import LaunchError, MismatchError
 from hf_decentral.transport.combine import Combiner, decoded_sum
 from hf_decentral.transport.lost import Notes, cause_of
 from hf_decentral.transport.wire import Send, T
@@ -137,6 +137,8 @@ class Waiter:
         self._present[threading.get_ident()] = began, round, peers
         try:
             yield
+        except MismatchError:  # everybody answered
+            raise
         except RuntimeError as error:
             waited = time.perf_counter() - began
             cause = f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {cause_of(error)}"
