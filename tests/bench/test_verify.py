@@ -8,7 +8,7 @@ from tests.processes import run
 
 
 def verified(rank, broken):
-    if broken:  # half of each message arrives as zeros
+    if broken:  # half of each message with weights or gradients arrives as zeros
 
         def damaged(tensor):
             tensor = tensor.clone()
@@ -17,7 +17,9 @@ def verified(rank, broken):
 
         send, exchange = dist.isend, dist.all_to_all_single
         dist.isend = lambda tensor, *args: send(damaged(tensor), *args)
-        dist.all_to_all_single = lambda out, tensor, **options: exchange(out, damaged(tensor), **options)
+        dist.all_to_all_single = lambda out, tensor, **options: exchange(
+            out, damaged(tensor) if options.get("async_op") else tensor, **options
+        )
         reduce = dist.all_reduce
         dist.all_reduce = lambda tensor, **options: reduce(
             tensor.copy_(damaged(tensor)) if options else tensor, **options
