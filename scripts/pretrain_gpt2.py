@@ -29,13 +29,20 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.elastic.handler import Stranded
 from hf_decentral.errors import LeftBehind, no_traceback, out_of_range, unknown_name
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.compare import compare, verdict
 from hf_decentral.experiments.preparing import preparing
 from hf_decentral.experiments.recipe import at_least, option, parse
 from hf_decentral.experiments.results import read_run
-from hf_decentral.experiments.run_folder import RunFolder, can_resume, hyperparameters, mark_unfinished
+from hf_decentral.experiments.run_folder import (
+    RunFolder,
+    can_resume,
+    hyperparameters,
+    mark_unfinished,
+    slot_folder,
+)
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.devices import use_cpu
 from hf_decentral.plugin.distance import estimate_distance
@@ -126,6 +133,8 @@ SIZES = ("n_layer", "n_head", "n_embd", "block_size")
 TEXT = ("dataset", "text_column", "tokenizer", "streaming", "validation_fraction")
 COUNTS = (*SIZES, "max_steps", "batch_size", "gradient_accumulation_steps", "log_every")  # 1 or more
 FIXED = (*SIZES, *TEXT, "vocab_size", "bias", "optim", "seed")  # when a run goes on from a checkpoint
+SCHEDULE = ("lr", "min_lr", "warmup_steps", "clip", "eval_every", "average_every")
+SAME = (*SCHEDULE, "seed", "batch_size", "gradient_accumulation_steps", "global_batch_size")  # on all hosts
 
 
 def check(s: Settings) -> None:
@@ -195,6 +204,12 @@ class Run:
     step: int = 0
     other_steps: int = 0  # with a lighthouse, the sum of the steps that the other live hosts took
 
+    @property
+    def same(self) -> dict[str, Any]:
+        """What all hosts of a lighthouse must share."""
+        flags = {f"--{name}": getattr(self.settings, name) for name in SAME}
+        return flags | {f"the {name}": self.identity[name] for name in ("tokenizer", "data")}
+
     def state_dict(self) -> dict[str, Any]:
         """What each worker saves besides its replica, its optimizer and its scheduler."""
         steps = {"step": self.step, "other_steps": self.other_steps}
@@ -221,7 +236,7 @@ def connect(s: Settings) -> DecentralizedPlugin:
         join_timeout=s.join_timeout,
     )
     if plugin.settings.lighthouse:  # each host keeps its own log and checkpoints, and may be restarted
-        s.output_dir = str(Path(s.output_dir, f"slot-{plugin.settings.slot}"))
+        s.output_dir = slot_folder(s.output_dir, plugin.settings.slot)
         s.resume, s.auto_resume = False, True
     trackers = [] if s.report_to == "none" else s.report_to.split(",")
     accelerator = Accelerator(
@@ -309,7 +324,7 @@ def train(run: Run) -> dict[str, Any]:
     )
     losses: list[torch.Tensor] = []
     run.meter.start(run.step)
-    for done in run.plugin.steps(s.max_steps, run.step):
+    for done in run.plugin.steps(s.max_steps, run.step, run.same):
         step = done + 1
         losses.append(train_step(run))
         if s.average_every and step % s.average_every == 0 and run.plugin.gossips:
@@ -357,15 +372,15 @@ def save_last(run: Run, bar: tqdm[Any]) -> Path:
 def measure(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
     """A line of metrics.jsonl; every worker takes part, since some of it is a sum over workers."""
     s, plugin = run.settings, run.plugin
-    step_tokens = int(run.mean_batch * s.gradient_accumulation_steps * plugin.processes) * s.block_size
+    step_tokens = run.mean_batch * s.gradient_accumulation_steps * plugin.processes * s.block_size
     line = {
         "step": run.step,
-        "tokens": (run.step + run.other_steps) * step_tokens,
+        "tokens": int((run.step + run.other_steps) * step_tokens),
         **run.meter.totals(),
         "train_loss_worker": loss.item(),
         "train_loss": statistics.fmean(plugin.gather(loss.item())),
         "learning_rate": run.scheduler.get_last_lr()[0],
-        "tokens_per_second": step_tokens * live_hosts(run) * run.meter.steps_per_second,
+        "tokens_per_second": float(step_tokens * live_hosts(run)) * run.meter.steps_per_second,
         "consensus_distance": estimate_distance(plugin),
     }
     if evaluated:
@@ -452,6 +467,9 @@ def main(arguments: list[str]) -> None:
             return finish(run, train(run))
         except LeftBehind as error:
             logging.warning("%s Joining again.", str(error).splitlines()[0])
+        except Stranded:
+            logging.warning("Resume from %s.", run.folder.save(run.step))
+            raise
 
 
 if __name__ == "__main__":

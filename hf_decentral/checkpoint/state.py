@@ -38,6 +38,7 @@ from hf_decentral.checkpoint.folder import (
     other_run,
     read_manifest,
 )
+from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.engine.gradients import finite
 from hf_decentral.engine.handler import SyncHandler, counted
@@ -51,6 +52,8 @@ logger = logging.getLogger(__name__)
 
 class Run(Protocol):
     """What checkpoints need of the plugin."""
+
+    progress: Progress
 
     @property
     def accelerator(self) -> Accelerator:
@@ -273,7 +276,7 @@ def _write_mean(plugin: Run, saving: Saving, safe: bool) -> None:
 
 def _write_own(plugin: Run, saving: Saving) -> None:
     accelerator = plugin.accelerator
-    state = snapshot.own(accelerator)
+    state = snapshot.own(accelerator) | {"progress": plugin.progress.state_dict()}
     if saving.keeper or not _one_replica(plugin.handler):
         state |= snapshot.replica(accelerator)
     write_worker(plugin, saving.path, state)
@@ -373,6 +376,7 @@ def _put(plugin: Run, folder: Path, state: State, same: bool) -> None:
     for thing, values in zip(accelerator._custom_objects, state.get("custom", ()), strict=True):
         thing.load_state_dict(values)
     (snapshot.put_own if same else snapshot.put_shared)(accelerator, state)
+    plugin.progress.load_state_dict(state.get("progress", {}))
 
 
 def _parent(plugin: Run) -> Path:

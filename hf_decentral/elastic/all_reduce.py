@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -22,6 +24,8 @@ from hf_decentral.engine.reduction import Reduction
 from hf_decentral.errors import ParameterError
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps
 
+logger = logging.getLogger(__name__)
+
 
 class GradientMean:
     """Reduces copies of the gradients on one group. The originals stay intact for another attempt.
@@ -31,6 +35,7 @@ class GradientMean:
     Attributes:
         means: flat, by name; valid when the jobs of :meth:`finish` are done.
         used: for each of them, whether any host had a gradient.
+        rates: what each host passed to :meth:`finish`.
     """
 
     def __init__(self, group: Group, params: Mapping[str, Tensor], averaging: str, fuse: bool) -> None:
@@ -39,6 +44,7 @@ class GradientMean:
         flat = next(iter(params.values())).new_empty(sum(sizes), dtype=torch.float32)
         self.means = dict(zip(self._params, torch.split(flat, sizes), strict=True))
         self.used: list[bool] = []
+        self.rates: list[float] = []
         self._reduction: Reduction | None = None
         self._pieces: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
         if averaging in CODES and group.size > 1:
@@ -99,18 +105,21 @@ class GradientMean:
                 self.means[name].view_as(gradient).copy_(gradient)
         yield from steps
 
-    def finish(self) -> list[Job]:
+    def finish(self, rate: float) -> list[Job]:
         """Send what backward has not offered, and return all jobs of this step."""
         for name, p in self._params.items():
             if name not in self._offered:
                 self.offer(name, p.grad)
-        used = torch.tensor([[p.grad is not None for p in self._params.values()]])
+        used = torch.tensor(
+            [[rate, *(p.grad is not None for p in self._params.values())]], dtype=torch.float32
+        )
         jobs = [*self._jobs, self.group.reduce(self._gather_used(used), Tag.GRADIENTS)]
         self._reset()
         return jobs
 
     def _gather_used(self, own: Tensor) -> Steps:
-        self.used = (yield Exchange(Hop.GATHER, own)).any(0).tolist()
+        received = yield Exchange(Hop.GATHER, own)
+        self.rates, self.used = received[:, 0].tolist(), received[:, 1:].any(0).tolist()
 
     @torch.no_grad()
     def apply(self) -> list[str]:
@@ -157,7 +166,7 @@ class ElasticAllReduce(ElasticHandler):
         super().__init__(*args)
         self._offers = _Offers()
         self._mean: GradientMean | None = None
-        self._reduced = False
+        self._reduced = self._drifted = False
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Send each bucket on as soon as it is averaged inside the host."""
@@ -195,7 +204,15 @@ class ElasticAllReduce(ElasticHandler):
 
     def _attempt(self) -> GradientMean:
         mean = self._current_mean()
-        self._membership.wait(mean.finish())
+        rate = max(float(group.get("lr") or 0) for held in self.optimizers for group in held.param_groups)
+        self._membership.wait(mean.finish(rate))
+        if not self._drifted and not math.isclose(min(mean.rates), max(mean.rates), rel_tol=1e-5):
+            self._drifted = True
+            logger.warning(
+                "The hosts' learning rates differ (%.3g to %.3g), so their weights drift apart. Give all the "
+                "same schedule; pass a metric that it depends on through plugin.elastic.mean().",
+                *(min(mean.rates), max(mean.rates)),
+            )
         return mean
 
     def _before_update(self) -> None:

@@ -17,6 +17,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.errors import DataError
 
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
@@ -34,7 +35,9 @@ def shard(dataset: Any, slot: int, slots: int) -> Any:
     return dataset.select(rows) if hasattr(dataset, "column_names") else Subset(dataset, rows)
 
 
-def step_batches(loader: Any, steps: Iterable[int], per_step: int) -> Iterator[tuple[int, list[Any]]]:
+def step_batches(
+    loader: Any, steps: Iterable[int], per_step: int, progress: Progress
+) -> Iterator[tuple[int, list[Any]]]:
     """Yield consecutive steps with their micro-batches, starting at the first step's place in the data."""
     if not isinstance(loader, Sized) or not hasattr(loader, "set_epoch") or not len(loader):
         raise DataError(
@@ -42,13 +45,13 @@ def step_batches(loader: Any, steps: Iterable[int], per_step: int) -> Iterator[t
             "expected a prepared DataLoader with at least one batch",
             "pass it through accelerator.prepare(), or read the data yourself inside plugin.steps()",
         )
-    batches, shuffle = None, _shuffler(loader)  # before joining changes the seed
+    batches, shuffle = None, _shuffler(loader, progress)  # before joining changes the seed
     for step in steps:
         batches = batches or _endless(loader, step * per_step, shuffle)
         yield step, list(islice(batches, per_step))
 
 
-def _shuffler(loader: Any) -> Callable[[int], object]:
+def _shuffler(loader: Any, progress: Progress) -> Callable[[int], object]:
     """Return a function that seeds an epoch's order. In a new order, a returning host would repeat rows."""
     sampler = loader
     while inner := getattr(sampler, "batch_sampler", None) or getattr(sampler, "sampler", None):
@@ -56,7 +59,7 @@ def _shuffler(loader: Any) -> Callable[[int], object]:
     if isinstance(sampler, SeedableRandomSampler) or not isinstance(sampler, _RANDOM_SAMPLERS):
         return lambda epoch: None
     generator = sampler.generator = sampler.generator or torch.Generator().manual_seed(torch.initial_seed())
-    seed = vars(sampler).setdefault("_first_seed", generator.initial_seed())
+    seed = progress.seed = generator.initial_seed() if progress.seed is None else progress.seed
     return lambda epoch: generator.manual_seed((seed + epoch) % 2**64)
 
 

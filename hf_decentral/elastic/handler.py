@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +15,9 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic.config import ElasticConfig
+from hf_decentral.elastic.group import Tag, mean_steps
 from hf_decentral.elastic.host import Host
 from hf_decentral.elastic.membership import EndedEarly, Membership
 from hf_decentral.elastic.state import TrainingState
@@ -25,7 +27,11 @@ from hf_decentral.errors import LaunchError, LeftBehind, ParameterError, PeerLos
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "2"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "3"  # raise it when messages between hosts change, the quantized ones included
+
+
+class Stranded(Preempted):
+    """A signal came while this host waited for others. It holds its last complete step, not yet saved."""
 
 
 class ElasticHandler(SyncHandler):
@@ -119,12 +125,22 @@ class ElasticHandler(SyncHandler):
 
     def _lead(self, work: Callable[[], T]) -> T:
         """Run work that involves other hosts on the first process, and return its result on all."""
+
+        def attempt() -> tuple[T | None, list[int], object]:
+            try:
+                return work(), self._membership.slots, None
+            except Preempted as stop:
+                return None, [], stop.code
+
         try:
-            result, self.slots = self._host.lead(lambda: (work(), self._membership.slots))
+            result, self.slots, status = self._host.lead(attempt)
         except LeftBehind:
             self.joined, self.slots = False, []
             raise
-        return result
+        if status:
+            stop, self.joined = Stranded if self.joined else Preempted, False
+            raise stop(status)
+        return cast(T, result)
 
     def begin_step(self, step: int) -> None:
         """Run before a step reads its data: here a joining host can be given a consistent state."""
@@ -144,6 +160,16 @@ class ElasticHandler(SyncHandler):
         if not self.joined:
             raise loop_without_steps()
         return super().backward(syncs)
+
+    def mean(self, value: float) -> float:
+        """Return the mean of a number over the live hosts, bitwise equal on all. Collective."""
+
+        def attempt() -> float:
+            group, own = self._membership.group, torch.tensor([value], dtype=torch.float64, device="cpu")
+            self._membership.wait([group.reduce(mean_steps(own, group.size, own.dtype), Tag.MEAN)])
+            return float(own)
+
+        return self._lead(lambda: self._membership.collective(attempt))
 
     def unite(self) -> None:
         """Give every host the mean of the trained weights. Collective over the live hosts."""

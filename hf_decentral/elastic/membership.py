@@ -25,6 +25,7 @@ from hf_decentral.errors import DecentralizedError, LeftBehind, PeerLost
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 _POLL_SECONDS, _SIGNAL_SECONDS, _REPORT_SECONDS = 0.05, 2.0, 10.0
+_SILENT_SECONDS = 10.0  # that a signalled host waits for an exchange; torchrun kills it after 30
 
 
 class EndedEarly(Exception):
@@ -95,6 +96,8 @@ class Membership:
             self._monitor.active_at = time.monotonic()
             with suppress(FutureTimeout):
                 return job(_POLL_SECONDS)
+            if not self.ending and time.monotonic() - self._waiting_since > _SILENT_SECONDS:
+                _exit_if_signalled()
             if self.ending and len(self.slots_ahead()) >= self.config.majority:
                 raise EndedEarly
             if self._abandoned():
@@ -175,10 +178,7 @@ class Membership:
             with suppress(Empty):
                 answer = self._monitor.answers.get(timeout=_SIGNAL_SECONDS)
                 break
-            # Signals are deferred to the end of the step, which may never come.
-            if number := getattr(signal.getsignal(signal.SIGTERM), "received", 0):
-                logger.warning("Stopped without a checkpoint while waiting for other hosts.")
-                raise Preempted(128 + number)
+            _exit_if_signalled()
             if (waited := time.monotonic() - began) > self.patience:
                 raise self._no_majority()
             if waited > report_at:
@@ -279,6 +279,13 @@ class Membership:
         self._monitor.close()
         self.group.close()
         self._store = None
+
+
+def _exit_if_signalled() -> None:
+    """Signals are deferred to the end of the step, which may never come."""
+    if number := getattr(signal.getsignal(signal.SIGTERM), "received", 0):
+        logger.warning("Stopped by a signal while waiting for other hosts.")
+        raise Preempted(128 + number)
 
 
 def _slots(slots: Iterable[int]) -> str:

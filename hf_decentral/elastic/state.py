@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from hf_decentral.elastic.configs import describe_configs, digest
 from hf_decentral.engine.gradients import params_of
 from hf_decentral.errors import MismatchError, ParameterError
 from hf_decentral.transport import messages
@@ -51,10 +52,10 @@ class TrainingState:
         """Return what must be equal on hosts that share this state."""
         weights = self._weights()
         layout = [(name, list(t.shape), t.dtype, t.requires_grad) for name, t in weights.items()]
-        digest = hashlib.sha256(repr(layout).encode()).hexdigest()[:8]
         numbers = sum(t.numel() for t in weights.values())
         kinds = {name: type(held).__name__ for name, held in self._objects.items()}
-        return {"the model": f"{numbers} numbers in {len(weights)} tensors (layout {digest})", **kinds}
+        model = f"{numbers} numbers in {len(weights)} tensors (layout {digest(repr(layout))})"
+        return {"the model": model, **describe_configs(self._model), **kinds}
 
     def digests(self) -> Tensor:
         """Return a 56-bit hash of each weight."""

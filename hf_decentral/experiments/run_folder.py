@@ -178,7 +178,22 @@ class RunFolder:
 
 def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:
     """Return whether any worker finds a complete checkpoint in a run's folder. Collective."""
-    return any(plugin.gather(any(map(is_complete, numbered(Path(output, "checkpoints"), "step_").values()))))
+    return any(plugin.gather(_has_checkpoint(output)))
+
+
+def _has_checkpoint(output: str) -> bool:
+    return any(map(is_complete, numbered(Path(output, "checkpoints"), "step_").values()))
+
+
+def slot_folder(output: str, slot: int | None) -> str:
+    """Return a host's own folder; refuse the output of an ordinary run, whose results it would replace."""
+    if _has_checkpoint(output):
+        raise CheckpointError(
+            f"{output!r} holds checkpoints of a run without a lighthouse",
+            "with a lighthouse each host resumes from a folder of its own",
+            "continue that run without --lighthouse, or give another --output_dir",
+        )
+    return str(Path(output, f"slot-{slot}"))
 
 
 def mark_unfinished(folder: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from accelerate import Accelerator
@@ -60,14 +60,16 @@ def _check_topology(name: str, elastic: ElasticConfig) -> None:
             raise unsupported(f"topology={name!r}", "push-sum and consensus control need all hosts")
 
 
-def steps(handler: ElasticHandler, accelerator: Accelerator, total: int, start: int) -> Iterator[int]:
+def steps(
+    handler: ElasticHandler, accelerator: Accelerator, total: int, start: int, same: Mapping[str, object]
+) -> Iterator[int]:
     """Join the run, and yield the steps that remain of it."""
     objects: dict[str, Any] = {f"scheduler {k}": held for k, held in enumerate(accelerator._schedulers)}
     objects |= {f"registered object {k}": held for k, held in enumerate(accelerator._custom_objects)}
     if accelerator.scaler is not None:
         objects["the loss scaler"] = accelerator.scaler
     accelerator.step = 0  # counts micro-batches, and a host may have been left behind among them
-    for step in range(handler.join(start, objects, {"the number of steps": total}), total):
+    for step in range(handler.join(start, objects, {"the number of steps": total, **same}), total):
         handler.begin_step(step)
         yield step
     handler.finish()

@@ -12,7 +12,7 @@ with plugin.averaged(model):
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import LoopPreemption
+from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.checkpoint.state import load_state, save_state
 from hf_decentral.elastic.data import shard, step_batches
 from hf_decentral.elastic.handler import ElasticHandler
@@ -77,6 +78,7 @@ class DecentralizedPlugin:
         auto: the choice of a run with ``"auto"``, once it is attached; else None.
         axis: that of the device mesh along which workers stand that share their model among devices; None: a
             worker has one.
+        progress: the place of :meth:`steps`, for checkpoints.
 
     Raises:
         SettingsError: an unknown setting, or a value that no run can use.
@@ -95,6 +97,7 @@ class DecentralizedPlugin:
         self._accelerator: Accelerator | None = None
         self.axis: DeviceMesh | None = None
         self.auto: Auto | None = None
+        self.progress = Progress()
         self._sharded = False
 
     def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
@@ -392,24 +395,37 @@ class DecentralizedPlugin:
         run, self._sharded = self.settings, True
         return shard(dataset, run.slot or 0, run.slots) if run.slots else dataset
 
-    def steps(self, total: int, start: int = 0) -> Iterable[int]:
-        """Return ``range(start, total)``, one number for each optimizer step.
+    def steps(
+        self, total: int, start: int | None = None, same: Mapping[str, object] | None = None
+    ) -> Iterator[int]:
+        """Yield the number of each optimizer step. After the last one all workers hold their mean.
 
         With a lighthouse it joins the run first, and starts at the step of the other hosts with their state:
         that of all prepared objects but loaders, and of those registered for checkpointing.
 
+        Args:
+            total: the steps of the whole run.
+            start: those that are done; None: those of the checkpoint that ``load_state`` has read, or 0.
+            same: with a lighthouse, what else must be equal on all hosts, by subject.
+
         Raises:
             LeftBehind: here or in the loop's body, if this host was dropped. A new loop joins again.
         """
-        if self.elastic is None:
-            return range(start, total)
-        return elastic.steps(self.elastic, self.accelerator, total, start)
+        start = self.progress.first_step(start, self.accelerator.is_main_process)
+        steps: Iterable[int] = range(start, total)
+        if self.elastic is not None:
+            steps = elastic.steps(self.elastic, self.accelerator, total, start, same or {})
+        yield from self.progress.count(steps, [held.optimizer for held in self.accelerator._optimizers])
+        self.unite()
 
-    def batches(self, loader: Any, total: int, start: int = 0) -> Iterator[tuple[int, list[Any]]]:
+    def batches(
+        self, loader: Any, total: int, start: int | None = None, same: Mapping[str, object] | None = None
+    ) -> Iterator[tuple[int, list[Any]]]:
         """Yield each of :meth:`steps` with its micro-batches, over as many epochs of a loader as needed."""
         if self.elastic is not None and not self._sharded:
             launch.warn_once("plugin.shard(dataset) was not called, so all hosts may read the same rows.")
-        return step_batches(loader, self.steps(total, start), self.accelerator.gradient_accumulation_steps)
+        steps = self.steps(total, start, same)
+        return step_batches(loader, steps, self.accelerator.gradient_accumulation_steps, self.progress)
 
     def exit_if_preempted(self, save: str | os.PathLike[str] | Callable[[], object] | None = None) -> None:
         """Save and exit on all workers if one has received SIGTERM or Ctrl-C. Call it after every step.

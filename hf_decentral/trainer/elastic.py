@@ -8,12 +8,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from transformers.trainer_callback import ExportableState
+from transformers.trainer import TRAINING_ARGS_NAME
+from transformers.trainer_callback import ExportableState, TrainerCallback
 
+from hf_decentral.checkpoint.folder import is_complete
+from hf_decentral.elastic.configs import digest
 from hf_decentral.elastic.data import shard
-from hf_decentral.elastic.handler import ElasticHandler
-from hf_decentral.errors import LeftBehind
+from hf_decentral.elastic.handler import ElasticHandler, Stranded
+from hf_decentral.errors import CheckpointError, LeftBehind
 from hf_decentral.plugin.elastic import unsupported
+from hf_decentral.trainer.saving import checkpoints
 
 logger = logging.getLogger(__name__)
 Method = Callable[..., Any]
@@ -28,15 +32,23 @@ _UNSUPPORTED = {
 }
 _SAME_ARGUMENTS = (
     *("learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "max_grad_norm"),
-    *(
-        "per_device_train_batch_size",
-        "gradient_accumulation_steps",
-        "eval_strategy",
-        "eval_steps",
-        "eval_delay",
-    ),
+    *("per_device_train_batch_size", "gradient_accumulation_steps", "label_smoothing_factor"),
+    *("eval_strategy", "eval_steps", "eval_delay", "metric_for_best_model", "greater_is_better"),
 )
 _PROGRESS = ("global_step", "epoch", "log_history", "best_metric", "total_flos", "num_input_tokens_seen")
+_trained_in: set[str] = set()  # folders whose earlier results are this process's own
+
+
+class _SharedMetric(TrainerCallback):
+    """Hosts evaluate apart, but early stopping and plateau schedules must decide alike on all."""
+
+    def __init__(self, handler: ElasticHandler) -> None:
+        self._handler = handler
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
+        name = f"eval_{str(args.metric_for_best_model).removeprefix('eval_')}"
+        if self._handler.joined and name in metrics:
+            metrics[name] = self._handler.mean(float(metrics[name]))
 
 
 class ElasticTraining:
@@ -49,6 +61,8 @@ class ElasticTraining:
                 raise unsupported(f"--{name}", reason)
         self._output = trainer.args.output_dir
         self._own = str(Path(self._output, f"slot-{handler.elastic.slot}"))
+        self._resume: Any = None
+        trainer.callback_handler.callbacks.insert(0, _SharedMetric(handler))
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
@@ -58,14 +72,19 @@ class ElasticTraining:
         trainer, handler = self._trainer, self._handler
         if trial is not None:
             raise unsupported("a hyperparameter search", "all hosts train one model")
-        if resume_from_checkpoint in (True, "True", "true"):
-            resume_from_checkpoint = "auto"  # a restarted host may or may not have a checkpoint
+        self._resume = resume_from_checkpoint
+        if resume_from_checkpoint in (True, "True", "true", "auto"):
+            # A restarted host may have none, and the run may have begun without a lighthouse.
+            resume_from_checkpoint = _newest_checkpoint(self._output, self._own)
         whole = trainer.train_dataset
         trainer.train_dataset = shard(whole, handler.elastic.slot, handler.elastic.slots)
         trainer.args.output_dir = self._own
         try:
             Path(self._own).mkdir(parents=True, exist_ok=True)
             result = train(resume_from_checkpoint, None, *args, **kwargs)
+        except BaseException:
+            handler.slots = []  # the others train on, and one of them publishes
+            raise
         finally:
             trainer.train_dataset = whole
             handler.leave()
@@ -97,6 +116,9 @@ class ElasticTraining:
                 return
             except LeftBehind as error:
                 logger.warning("%s Joining again.", str(error).splitlines()[0])
+            except Stranded:
+                logger.warning("Resume from %s.", trainer._save_last(loop["model"], None))
+                raise
 
     def _join(self, loader: Any) -> None:
         trainer, state = self._trainer, self._trainer.state
@@ -109,12 +131,30 @@ class ElasticTraining:
             objects["the loss scaler"] = trainer.accelerator.scaler
         run = {f"--{name}": getattr(trainer.args, name) for name in _SAME_ARGUMENTS}
         run |= {"the batches of an epoch": len(loader), "the number of steps": state.max_steps}
+        tokenizer = getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
+        if hasattr(tokenizer, "get_vocab"):
+            run["the tokenizer"] = f"vocabulary {digest(tokenizer.get_vocab())}"
         counted = trainer._globalstep_last_logged
         step = self._handler.join(state.global_step, objects, run)
+        if step == 0 and self._resume is not False and self._own not in _trained_in:
+            self._check_new_run()
+        _trained_in.add(self._own)
         # Logged losses are means over the steps that this host took.
         trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + step - counted
         trainer._globalstep_last_logged = step
         trainer._tr_loss.zero_()
+
+    def _check_new_run(self) -> None:
+        """Launchers restart hosts, and a script that looks for checkpoints in output_dir finds none."""
+        if _newest_checkpoint(self._own) or Path(self._own, TRAINING_ARGS_NAME).exists():
+            raise CheckpointError(
+                f"the run would start at step 0, but {self._own!r} holds earlier checkpoints or a model",
+                "a new run does not replace them",
+                "continue from checkpoints with resume_from_checkpoint=True, or give another output_dir; "
+                "resume_from_checkpoint=False starts anew in this one",
+            )
+        if self._resume:
+            logger.warning("No host has a checkpoint to resume from. Starting at step 0.")
 
     def _get_batch_samples(self, get: Method, *args: Any, **kwargs: Any) -> Any:
         self._handler.begin_step(self._trainer.state.global_step)
@@ -135,8 +175,9 @@ class ElasticTraining:
 
     def _save_model(self, save: Method, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Hosts may share a disk, so only the publisher writes outside its slot's folder."""
-        if output_dir and not self._handler.publishes and not Path(output_dir).is_relative_to(self._own):
-            logger.warning("Another host saves the model to %s; this one to %s.", output_dir, self._own)
+        wanted = output_dir or self._output
+        if not self._handler.publishes and not Path(wanted).is_relative_to(self._own):
+            logger.warning("Only the publishing host saves to %s. This one saves to %s.", wanted, self._own)
             output_dir = self._own
         save(output_dir, *args, **kwargs)
 
@@ -157,3 +198,9 @@ class ElasticTraining:
         vars(self._trainer.state).update({name: state[name] for name in _PROGRESS})
         for name, callback in self._callbacks().items():
             vars(callback).update(state["callbacks"].get(name, {}))
+
+
+def _newest_checkpoint(*folders: str) -> str | None:
+    """Return the complete checkpoint with the highest step; of equal ones, that of the last folder."""
+    found = {k: path for f in folders for k, path in checkpoints(Path(f)).items() if is_complete(path)}
+    return str(found[max(found)]) if found else None

@@ -9,10 +9,14 @@ from dataclasses import asdict
 import pytest
 import torch
 from accelerate.data_loader import prepare_data_loader
+from peft import LoraConfig, get_peft_model
 from torch import nn
 from torch.utils.data import DataLoader
+from transformers import GPT2Config, GPT2LMHeadModel
 
+from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.elastic import quorum
+from hf_decentral.elastic.configs import describe_configs
 from hf_decentral.elastic.data import shard, step_batches
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.handler import SyncConfig
@@ -103,13 +107,13 @@ def test_a_returning_host_continues_the_shuffled_order(processes):
         shuffled = DataLoader(range(10 * processes), shuffle=True)
         return prepare_data_loader(shuffled, num_processes=processes, process_index=0)
 
-    def rows(loader, start):
-        return [int(batch) for _, (batch,) in step_batches(loader, range(start, 30), 1)]
+    def rows(loader, start, progress):
+        return [int(batch) for _, (batch,) in step_batches(loader, range(start, 30), 1, progress)]
 
-    whole = rows(used := loader(), 0)
+    whole = rows(used := loader(), 0, progress := Progress())
     assert whole[:10] != whole[10:20]
     torch.manual_seed(1)  # as joining does
-    assert rows(used, 14) == rows(loader(), 14) == whole[14:]
+    assert rows(used, 14, progress) == rows(loader(), 14, Progress()) == whole[14:]
 
 
 def test_shares_are_equally_long_and_cover_the_data():
@@ -139,3 +143,17 @@ def test_what_cannot_survive_is_refused(settings, message):
         make_handler(
             resolve({"lighthouse": "localhost", "slot": 0, "slots": 3, **settings}, {}), SyncConfig(1)
         )
+
+
+def test_hosts_compare_what_configurations_say_but_not_where_they_came_from(tmp_path):
+    def described(heads=2, alpha=8, folder=None):
+        config = GPT2Config(n_layer=1, n_embd=8, n_head=heads, vocab_size=16, bos_token_id=0, eos_token_id=0)
+        model = GPT2LMHeadModel(config)
+        if folder:
+            model.save_pretrained(folder)
+            model = GPT2LMHeadModel.from_pretrained(folder)
+        lora = LoraConfig(lora_alpha=alpha, target_modules=["c_fc", "c_attn"], fan_in_fan_out=True)
+        return describe_configs(nn.ModuleList([get_peft_model(model, lora)])).items()
+
+    assert described(folder=tmp_path) == described()
+    assert described(4, 64) - described() == {("the model's n_head", "4"), ("the model's lora_alpha", "64")}

@@ -34,7 +34,7 @@ def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
     return {
         "finished": sorted(finished, key=lambda host: host["slot"]),
         "recovery_seconds": round(max([0.0, *pauses]), 3),
-        "lost_seconds": round(max(0.0, sum(pauses)), 3),
+        "lost_seconds": round(max(0.0, sum(pauses), *pauses), 3),
         "step_seconds": round(typical, 4),
         "faults": sum(event["event"] != "join" for event in faults),
         "repeated_steps": len(reports) - len(taken),

@@ -1,0 +1,53 @@
+"""The place of a loop over ``plugin.steps``, which ``save_state`` keeps."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack
+
+from torch.optim import Optimizer
+
+logger = logging.getLogger(__name__)
+
+
+class Progress:
+    """Counts the steps that are done.
+
+    Attributes:
+        seed: of the order of the data. Random states in a checkpoint no longer show it.
+    """
+
+    def __init__(self) -> None:
+        self.seed: int | None = None
+        self._done = self._loaded = 0
+
+    def first_step(self, given: int | None, announce: bool) -> int:
+        """Return the given step; else that of the checkpoint loaded since the last loop, or 0."""
+        loaded, self._loaded = self._loaded, 0
+        if given is None and loaded and announce:
+            logger.warning("Continuing after step %d of the checkpoint; start=0 would count anew.", loaded)
+        return loaded if given is None else given
+
+    def count(self, steps: Iterable[int], optimizers: Iterable[Optimizer]) -> Iterator[int]:
+        """Yield the steps. Each is done with its update, since a loop may save before or after that."""
+
+        def updated(*_: object) -> None:
+            self._done = step + 1
+
+        for step in steps:
+            self._done = step
+            with ExitStack() as hooks:
+                for optimizer in optimizers:
+                    hooks.enter_context(optimizer.register_step_post_hook(updated))
+                yield step
+            updated()
+
+    def state_dict(self) -> dict[str, int | None]:
+        """Return the steps that are done, and the seed."""
+        return {"steps": self._done, "seed": self.seed}
+
+    def load_state_dict(self, state: Mapping[str, int | None]) -> None:
+        """Continue from a checkpoint; earlier formats have no such state."""
+        self._done = self._loaded = state.get("steps") or 0
+        self.seed = state.get("seed", self.seed)

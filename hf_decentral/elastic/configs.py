@@ -1,0 +1,53 @@
+"""The settings of a model that its weights do not show, such as the number of heads or LoRA's alpha."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from torch import nn
+
+# These say where a model was loaded from, or change when it is saved.
+_INCIDENTAL = {
+    *("_name_or_path", "architectures", "dtype", "transformers_version", "use_cache"),
+    *("auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"),
+}
+_LONGEST = 80  # characters of a value; hosts publish all of them twice a second
+
+
+def describe_configs(model: nn.Module) -> dict[str, str]:
+    """Return the fields of the transformers and PEFT configurations in a model, by subject."""
+    configs: dict[int, Any] = {}
+    for module in model.modules():
+        own = vars(module)
+        for config in (own.get("config"), *own.get("peft_config", {}).values()):
+            if hasattr(config, "to_dict"):
+                configs[id(config)] = config
+    fields: dict[str, list[Any]] = {}
+    for config in configs.values():
+        for name, value in _fields(config.to_dict()):
+            fields.setdefault(name, []).append(value)
+    return {f"the model's {name}": _text(each if each[1:] else each[0]) for name, each in fields.items()}
+
+
+def digest(value: Any) -> str:
+    """Return a short hash of a value that JSON can hold."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:8]
+
+
+def _fields(config: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:
+    for name, value in config.items():
+        if name not in _INCIDENTAL:
+            yield str(name), dict(_fields(value)) if isinstance(value, Mapping) else value
+
+
+def _text(value: Any) -> str:
+    text = json.dumps(value, sort_keys=True, default=_plain)
+    return text if len(text) <= _LONGEST else f"hash {digest(text)}"
+
+
+def _plain(value: Any) -> Any:
+    """Sets have another order in each process, and other objects may print their address."""
+    return sorted(map(str, value)) if isinstance(value, set | frozenset) else type(value).__name__

@@ -1,0 +1,168 @@
+"""Runs that stop and start again lose nothing, and hosts decide alike."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+
+from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.checkpoint.preemption import Preempted
+from hf_decentral.errors import CheckpointError
+from hf_decentral.experiments.run_folder import slot_folder
+from hf_decentral.trainer import elastic
+from tests import processes
+from tests.elastic import hosts
+from tests.elastic.test_training import ROWS, Model, prepared, take_step, weights
+from tests.plugin import loops
+
+pytestmark = pytest.mark.processes
+DATA = [{"x": row} for row in ROWS]
+COMMON = {"use_cpu": True, "disable_tqdm": True, "per_device_train_batch_size": 1, "learning_rate": 0.05}
+
+
+class Scored(Model):
+    def forward(self, x, return_loss=True):
+        return super().forward(x)
+
+
+def trainer(folder, callbacks=(), held_out=None, **settings):
+    args = DecentralizedTrainingArguments(folder, **COMMON, **settings)
+    return DecentralizedTrainer(
+        Scored(0), args, train_dataset=DATA, eval_dataset=held_out, callbacks=list(callbacks)
+    )
+
+
+def _again(rank, store, folder):
+    def restarted(resume):
+        elastic._trained_in.clear()
+        again = trainer(folder, max_steps=4, slots=1, save_total_limit=1)
+        again.train(resume)
+        return len(again.model.seen)
+
+    Trainer(Scored(0), TrainingArguments(folder, max_steps=3, **COMMON), train_dataset=DATA).train()
+    assert restarted(True) == 1, "the checkpoint of the run without a lighthouse counts"
+    with pytest.raises(CheckpointError, match="would start at step 0"):
+        restarted(None)
+    assert Path(folder, "slot-0/checkpoint-4").exists()
+    assert (restarted(True), restarted(False)) == (0, 4)
+    assert trainer(folder, max_steps=2, slots=1).train().global_step == 2, "a second phase of one script"
+
+
+def test_a_restarted_trainer_resumes_or_refuses(tmp_path):
+    hosts.run(1, _again, str(tmp_path))
+
+
+def test_a_script_does_not_replace_the_run_that_had_no_lighthouse(tmp_path):
+    assert slot_folder(str(tmp_path), 1) == str(tmp_path / "slot-1")
+    (checkpoint := tmp_path / "checkpoints/step_00000005").mkdir(parents=True)
+    (checkpoint / "trainer_state.json").write_text("{}")
+    with pytest.raises(CheckpointError, match="without a lighthouse"):
+        slot_folder(str(tmp_path), 1)
+
+
+def _plateau(rank, store, folder):
+    """Each host evaluates other rows, as with random masks."""
+    own = trainer(
+        folder, [EarlyStoppingCallback(2)], [{"x": ROWS[rank] * rank}], max_steps=12, slots=2,
+        eval_strategy="steps", eval_steps=1, save_strategy="no", metric_for_best_model="loss",
+        lr_scheduler_type="reduce_lr_on_plateau", lr_scheduler_kwargs={"patience": 0},
+    )  # fmt: skip
+    steps = own.train().global_step
+    store.set(f"{rank} ended", "")
+    store.wait(["0 ended", "1 ended"])
+    losses = [line["eval_loss"] for line in own.state.log_history if "eval_loss" in line]
+    return (steps, own.state.best_metric, weights(own.model).tolist()), losses
+
+
+def test_schedules_and_early_stopping_follow_the_mean_of_the_hosts_metrics(tmp_path):
+    (first, own), (second, other) = hosts.run(2, _plateau, str(tmp_path))
+    assert first == second and own != other
+    assert first[1] == min((a + b) / 2 for a, b in zip(own, other, strict=True))
+
+
+def _rates(rank, store):
+    plugin, model, optimizer, loader = prepared(Model(0), "allreduce", slots=2)
+    with patch.object(logging.getLogger("hf_decentral.elastic.all_reduce"), "warning") as warning:
+        counts = []
+        for _, batches in plugin.batches(loader, 3):
+            take_step(plugin, model, optimizer, batches)
+            optimizer.param_groups[0]["lr"] /= 1 + rank
+            counts.append(warning.call_count)
+    return counts
+
+
+def test_learning_rates_that_differ_are_reported_once():
+    assert hosts.run(2, _rates) == [[0, 1, 1]] * 2
+
+
+class LastSurvivor(TrainerCallback):
+    def __init__(self, rank, store):
+        self.rank, self.store = rank, store
+
+    def on_step_begin(self, args, state, control, **kwargs):
+        if state.global_step == 3:
+            self.store.set(f"{self.rank} at 3", "")
+            self.store.wait(["0 at 3", "1 at 3"])
+            os.kill(os.getpid(), signal.SIGKILL if self.rank else signal.SIGTERM)
+
+
+def _stranded(rank, store, folder):
+    own = trainer(folder, [LastSurvivor(rank, store)], max_steps=50, slots=2, save_strategy="no")
+    with pytest.raises(Preempted):
+        own.train()
+    return own.is_world_process_zero()
+
+
+def test_the_last_survivor_saves_on_a_signal_and_does_not_publish(tmp_path):
+    assert hosts.run(2, _stranded, str(tmp_path)) == [False, None]
+    assert [path.name for path in (tmp_path / "slot-0").iterdir()] == ["checkpoint-3"]
+
+
+def loop(topology, load=None, save=None, **settings):
+    """Return the rows of each step and the weights; with ``save``, stop in the second epoch."""
+    torch.manual_seed(0)
+    accelerator = loops.accelerator()
+    plugin = DecentralizedPlugin(topology, **settings).attach(accelerator)
+    model = torch.nn.Linear(4, 1)
+    loader = DataLoader(plugin.shard(ROWS[:8]), 2 // accelerator.num_processes, shuffle=True)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters(), 0.1), loader)
+    if load:
+        accelerator.load_state(load)
+    read = {}
+    for step, (batch,) in plugin.batches(loader, 10):
+        accelerator.backward(model(batch).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        read[step] = batch.tolist()
+        if save and step == 5:
+            accelerator.save_state(save)
+            plugin.handler.close()
+            break
+    return read, weights(model).tolist()
+
+
+def _resumed(rank, *args):
+    *store, folder = args
+    topology, settings = ("allreduce", {"slots": 1}) if store else ("lazy(ring)", {})
+    whole, final = loop(topology, **settings)
+    before, _ = loop(topology, save=folder, **settings)
+    after, same = loop(topology, load=folder, **settings)
+    assert list(after) == [6, 7, 8, 9] and before | after == whole and same == final
+    return final
+
+
+def test_a_loop_resumes_at_its_step_and_its_place_in_the_shuffled_data(tmp_path):
+    hosts.run(1, _resumed, str(tmp_path / "last"))
+
+
+def test_the_same_loop_without_a_lighthouse_ends_on_the_mean(tmp_path):
+    first, second = processes.run(2, _resumed, str(tmp_path / "last"))
+    assert first == second
