@@ -157,8 +157,6 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         smoother, self.label_smoother = self.label_smoother, None
-        # Seq2SeqTrainer would count rows twice that fill the last batch: BLEU would depend on the workers.
-        self.gather_function = self.accelerator.gather_for_metrics
         try:
             return super().evaluation_loop(*args, **kwargs)
         finally:

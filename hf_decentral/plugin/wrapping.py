@@ -25,6 +25,7 @@ from hf_decentral.checkpoint.snapshot import own_memory, whole_state
 from hf_decentral.engine import Gossip, consensus, gossip
 from hf_decentral.engine.all_reduce import CODES, bucket_mb
 from hf_decentral.engine.gossip_handler import trained_by
+from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.plugin.auto import Auto
@@ -253,9 +254,12 @@ def ddp_kwargs(
 ) -> DistributedDataParallelKwargs:
     """Return the user's ``own`` DDP arguments, extended to pass the wrapped model to the handler."""
     averaging = handler.config.averaging
-    if own is None or (averaging != "plain" and "bucket_cap_mb" not in own.to_kwargs()):
+    hosts = handler.hosts() if isinstance(handler, AllReduceHandler) else ()
+    apart = hosts is None or len(set(hosts)) != 1
+    if own is None or (apart and averaging != "plain" and "bucket_cap_mb" not in own.to_kwargs()):
         # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective.
-        size = min(handler.config.bucket_mb, max(bucket_mb(model), 0 if averaging in CODES else 1))
+        quantized = apart and averaging in CODES and isinstance(handler, AllReduceHandler)
+        size = min(handler.config.bucket_mb, max(bucket_mb(model), 0 if quantized else 1))
         own = replace(own or DistributedDataParallelKwargs(), bucket_cap_mb=size)
     if own.comm_hook != DDPCommunicationHookType.NO:
         raise SettingsError(

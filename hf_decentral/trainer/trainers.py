@@ -28,7 +28,6 @@ from hf_decentral.trainer.consensus import Consensus, Report
 from hf_decentral.trainer.elastic import ElasticTraining
 from hf_decentral.trainer.preemption import Preemptible
 from hf_decentral.trainer.residuals import KeptResiduals
-from hf_decentral.transport.messages import gather_small
 
 logger = logging.getLogger(__name__)
 # What judges or saves the model, and how errors call it.
@@ -186,8 +185,9 @@ class Decentralized(Preemptible):
 
     @_unless_stock
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
-        """As stock, without the ring of all processes for which every step would wait."""
-        stock_gather, self.accelerator.gather = self.accelerator.gather, gather_small
+        """As stock, with a deadline, and without the ring of all processes for which it would wait."""
+        gather, stock_gather = self._gather_for("the next batches of the data"), self.accelerator.gather
+        self.accelerator.gather = lambda count: count.new_tensor(gather(count.tolist()))
         try:
             return super()._get_num_items_in_batch(batch_samples, device)
         finally:
@@ -201,12 +201,14 @@ class Decentralized(Preemptible):
         with self._consensus.of(self.model, what), self.plugin.naming(), self._noting():
             yield
 
-    @_unless_stock
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         """As stock; every row counts once."""
-        data.same_rows(dataloader, self._gather_for(_ON_CONSENSUS["evaluate"]))
+        if not self._is_stock:
+            data.same_rows(dataloader, self._gather_for(_ON_CONSENSUS["evaluate"]))
         # Seq2SeqTrainer counts rows twice that fill the last batch: metrics would depend on the workers.
-        self.gather_function = self.accelerator.gather_for_metrics
+        self.gather_function = partial(
+            self.accelerator.gather_for_metrics, use_gather_object=self.args.eval_use_gather_object
+        )
         return super().evaluation_loop(dataloader, *args, **kwargs)
 
     @_unless_stock

@@ -222,7 +222,7 @@ def _device_of(group: Any) -> torch.device:
     return torch.device(dist.distributed_c10d._get_object_coll_device(group))
 
 
-def gather_small(tensor: Tensor, group: Any = None) -> Tensor:
+def _gather_small(tensor: Tensor, group: Any = None) -> Tensor:
     """Return a small tensor of every process, stacked. Collective.
 
     torch's ``all_gather`` runs on a ring, and would pay the network's latency once for each process.
@@ -240,7 +240,7 @@ def _gather_bytes(data: bytes, size: int, group: Any, device: torch.device) -> l
     with torch.inference_mode(False):  # gloo's threads cannot write to inference tensors
         own = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(device)
         if size <= _SMALL_BYTES:
-            received = gather_small(own, group)
+            received = _gather_small(own, group)
         else:
             received = own.new_empty((dist.get_world_size(group), size))
             dist.all_gather(list(received), own, group=group)

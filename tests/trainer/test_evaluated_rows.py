@@ -1,0 +1,26 @@
+"""The baseline and our methods are scored on the same rows."""
+
+import pytest
+import torch
+
+from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
+from tests.processes import run
+from tests.trainer.runs import Rows, model, settings, trainer
+
+pytestmark = pytest.mark.processes
+METHODS = [("allreduce", "plain"), ("allreduce", "int4"), ("ring", "plain")]
+
+
+def _evaluate(rank, folder):
+    results = []
+    for topology, averaging in METHODS:
+        how = {"topology": topology, "averaging": averaging, "per_device_eval_batch_size": 2}
+        args = DecentralizedSeq2SeqTrainingArguments(**settings(folder, **how))
+        labels = DecentralizedSeq2SeqTrainer(model(), args).predict(Rows(9)).label_ids
+        objects = trainer(folder, eval_use_gather_object=True, **how).predict(Rows(9)).label_ids
+        results.append((torch.equal(torch.tensor(labels), Rows(9).labels), type(objects)))
+    return results
+
+
+def test_each_row_counts_once_and_eval_use_gather_object_holds(tmp_path):
+    assert run(2, _evaluate, str(tmp_path)) == [[(True, list)] * len(METHODS)] * 2
