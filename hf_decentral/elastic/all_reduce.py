@@ -88,6 +88,8 @@ class GradientMean:
                 "use activation checkpointing with use_reentrant=False",
             )
         self._offered.add(name)
+        if self._reduction is not None and gradient is not None:
+            self._reduction.warn_if_masked(name, self._params[name], gradient)
         self._uncopied.append((name, gradient, ready))
         # In a fixed order, since hosts may use different parameters.
         while self._unsent and self._offered.issuperset(self._unsent[0][0]):

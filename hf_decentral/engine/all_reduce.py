@@ -13,9 +13,10 @@ them, and each of them then talks to those that hold the same shard in the other
 
 from __future__ import annotations
 
+import logging
 import math
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import timedelta
 from functools import partial
 from types import FrameType
@@ -31,7 +32,7 @@ from hf_decentral.codecs.quantizer import BITS
 from hf_decentral.codecs.tiles import Piece, Shapes, piece_size
 from hf_decentral.engine.bucket import check, local
 from hf_decentral.engine.reduction import Reduction, bits_of
-from hf_decentral.errors import LaunchError, ParameterError
+from hf_decentral.errors import LaunchError, ParameterError, out_of_range
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport.collectives import Pipeline
 from hf_decentral.transport.parts import Parts
@@ -39,6 +40,8 @@ from hf_decentral.transport.parts import Parts
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.fsdp import FSDPModule
+
+logger = logging.getLogger(__name__)
 
 CODES = BITS
 """Bits of a number on the wire, by name."""
@@ -75,7 +78,7 @@ class CodedAllReduce:
             a worker.
 
     Raises:
-        SettingsError: another code.
+        SettingsError: another code, or hosts that are not one for each worker.
         ParameterError: a mesh of several axes, or one that leaves out processes.
     """
 
@@ -88,6 +91,7 @@ class CodedAllReduce:
     ) -> None:
         self._bits = bits_of(code)
         parts = Parts.along(mesh)
+        _check_hosts(hosts, len(parts.workers))
         self._mates = next(worker for worker in parts.workers if dist.get_rank() in worker)
         self._pipeline = Pipeline.open(parts, hosts, timeout)
         self._closed = False
@@ -232,7 +236,10 @@ class CodedAllReduce:
             self._gradients, self._unsent, self._buckets = {}, reduction.pieces, []
         names = [self._names[id(p)] for p in bucket.parameters()]
         sizes = {name: math.prod(self._shapes[name]) for name in names}
-        self._gradients.update(self._with_rest(_split(buffer, sizes)))
+        gradients = _split(buffer, sizes)
+        for name, parameter in zip(names, bucket.parameters(), strict=True):
+            reduction.warn_if_masked(name, parameter, gradients[name])
+        self._gradients.update(self._with_rest(gradients))
         pieces, self._unsent = self._unsent, []
         for piece in pieces:
             if all(part.name in self._gradients for part in reversed(piece.parts)):
@@ -328,6 +335,16 @@ class CodedAllReduce:
                 "a model trains with the one that was attached to it, until that is closed",
                 "wrap the model again, and attach a new CodedAllReduce",
             )
+
+
+def _check_hosts(hosts: object, workers: int) -> None:
+    if hosts is None:
+        return
+    if isinstance(hosts, str) or not isinstance(hosts, Collection) or len(hosts) != workers:
+        expected = f"the number of each worker's host, {workers} in all"
+        raise out_of_range("hosts", hosts, expected, "leave it out if each worker has a host of its own")
+    if workers > 1 and len(set(hosts)) == 1 and dist.get_rank() == 0:
+        logger.warning("hosts=%s puts all workers on one host, so gradients are not quantized.", hosts)
 
 
 def comm_hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings

@@ -7,6 +7,7 @@ The workers of a host first add up exactly, and each then speaks for a part of t
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterable, Mapping
 from functools import cache
@@ -21,8 +22,10 @@ from hf_decentral.codecs.tiles import Piece, Shapes
 from hf_decentral.errors import CheckpointError, unknown_name
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps, run_in_memory
 
+logger = logging.getLogger(__name__)
 # Shared by all pieces of one shape, so that it is compiled and checked once.
 _quantizer, _low_bit, _fused = cache(Quantizer), cache(LowBitQuantizer), cache(Quantizer.fuse)
+_MASKED = 0.99  # a gradient with a smaller share of nonzero numbers
 
 
 def bits_of(code: str) -> int:
@@ -69,6 +72,22 @@ class Reduction:
         }
         # Of each tile's last gradient, by which spikes are recognized below 4 bits.
         self._norms = {p: r.new_zeros(*r.shape[:2], 1, 1) for p, r in self._residuals.items() if p.rank}
+        self._unchecked = {part.name for p in self.pieces if p.rank for part in p.parts}
+
+    def warn_if_masked(self, name: str, parameter: Tensor, gradient: Tensor) -> None:
+        """Warn once if a hook zeroes single gradients, as for pruning: below 4 bits no level is zero."""
+        if name not in self._unchecked or not parameter._backward_hooks:
+            return
+        self._unchecked.remove(name)
+        used = gradient.reshape(len(parameter), -1) != 0
+        in_used_lines = int(used.any(0).sum() * used.any(1).sum())  # whole rows and columns stay zero
+        if int(used.sum()) < _MASKED * in_used_lines:
+            self._unchecked.clear()
+            logger.warning(
+                "%r has a hook and gradients that are zero. If that is a mask, int1 and int2 do not keep it: "
+                "mask the gradients after backward, or use int4.",
+                name,
+            )
 
     def fuse(self) -> None:
         """Compile the quantizers, where a compiler works."""
