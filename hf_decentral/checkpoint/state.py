@@ -26,6 +26,7 @@ from safetensors.torch import load_file, save_file
 
 from hf_decentral.checkpoint import snapshot
 from hf_decentral.checkpoint.folder import (
+    MANIFEST,
     Gather,
     Saving,
     agreed,
@@ -311,7 +312,7 @@ def load_state(
     """Go on exactly where :func:`save_state` was called. Collective.
 
     With another number of workers every worker starts from the consensus with new moments (under All-Reduce
-    with the saved ones), and a warning says so.
+    with the saved ones), and a warning says so. A checkpoint of stock Accelerate gives all its one replica.
 
     Args:
         input_dir: the folder; None: the last numbered one that every worker has.
@@ -330,10 +331,25 @@ def load_state(
     saving = Saving(folder, accelerator.process_index, plugin.handler.gather)
     first = accelerator.is_local_main_process and folder.parent.is_dir()
     agreed(plugin.handler.gather, lambda: saving.recover() if first else None, not_loaded(folder))
+    if all(plugin.handler.gather(_is_stock(folder))):
+        return _load_stock(plugin, input_dir, load_model_kwargs)
     restore(plugin, folder, lambda: _read(plugin, folder), lambda *read: _put(plugin, folder, *read))
     number = number_of(folder, _NUMBERED)
     if project.automatic_checkpoint_naming and number is not None:
         project.iteration = number + 1
+
+
+def _is_stock(folder: Path) -> bool:
+    return not (folder / MANIFEST).exists() and any(folder.glob("random_states_*.pkl"))
+
+
+def _load_stock(plugin: Run, folder: str | os.PathLike[str] | None, options: dict[str, Any]) -> None:
+    if plugin.accelerator.is_local_main_process:
+        logger.warning("The checkpoint holds a single replica; all workers continue from it.")
+    Accelerator.load_state(plugin.accelerator, folder, **options)
+    plugin.handler.load_state_dict(())
+    for handle in plugin.handler.handles:
+        handle.unite()  # resets the averaging method's state, which belonged to one worker
 
 
 def _read(plugin: Run, folder: Path) -> State:

@@ -206,21 +206,8 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         return folder
 
     def _load_state(self, load: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Load our checkpoints, and those that stock Accelerate wrote."""
-        root = Path(self.accelerator.project_dir or "", "checkpoints")
-        folders = [Path(input_dir).expanduser()] if input_dir else list(root.glob("checkpoint_*"))
-        if folders and all(map(_is_stock_checkpoint, folders)):
-            launch.warn_once("The checkpoint holds a single replica; all workers continue from it.")
-            Accelerator.load_state(self.accelerator, input_dir, *args, **kwargs)
-            for handle in self.handles:
-                handle.unite()  # resets the averaging method's state, which belonged to one worker
-        else:
-            load(input_dir, *args, **kwargs)
+        load(input_dir, *args, **kwargs)
         self._equal_at, self._saved_at, self._eval_at = None, self._step, None
-
-
-def _is_stock_checkpoint(folder: Path) -> bool:
-    return not (folder / MANIFEST).exists() and any(folder.glob("random_states_*.pkl"))
 
 
 def _call_site() -> str:

@@ -7,6 +7,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from functools import wraps
+from pathlib import Path
 from typing import Any
 
 from accelerate import Accelerator, PartialState
@@ -15,8 +16,10 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.elastic.handler import loop_without_steps
 from hf_decentral.engine.consensus import alive
+from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin import launch, settings
 from hf_decentral.plugin.devices import use_cpu
 from hf_decentral.plugin.plugin import _PLUGIN
@@ -97,6 +100,7 @@ class Patches:
         if not plugin.gossips and plugin.averaging == PLAIN:
             launch.check_world(accelerator)
             plugin.check_agreement()
+            accelerator.register_load_state_pre_hook(_refuse_plugin_checkpoint)
             if accelerator.is_main_process:
                 workers = launch.counted(accelerator.num_processes, accelerator.num_processes)
                 launch.say(f"{workers}: topology=allreduce ({dict(run.sources)['topology']}), no plugin")
@@ -161,8 +165,19 @@ class Patches:
         if shown:
             launch.warn_once(
                 f"{', '.join(shown)} was not used: it applies to models that a Trainer trains or that go "
-                "through accelerator.prepare(). In plain PyTorch, pass it to hf_decentral.decentralize()."
+                "through accelerator.prepare(). In plain PyTorch, use hf_decentral.decentralize() for "
+                "gossip, or hf_decentral.CodedAllReduce for quantized All-Reduce."
             )
+
+
+def _refuse_plugin_checkpoint(models: list[nn.Module], folder: str) -> None:
+    if manifest := read_manifest(Path(folder)):
+        saved = f"--topology {manifest.get('topology')} --averaging {manifest.get('averaging')}"
+        raise CheckpointError(
+            f"{folder} was saved with {saved}",
+            "plain All-Reduce of an unmodified loop reads only Accelerate's own format",
+            "resume with those settings, or attach DecentralizedPlugin in the script",
+        )
 
 
 def _init_state(original: Method, state: PartialState, cpu: bool = False, **kwargs: Any) -> None:

@@ -1,0 +1,42 @@
+"""Checkpoints between stock Accelerate and the plugin."""
+
+import pytest
+import torch
+
+from hf_decentral import DecentralizedPlugin
+from hf_decentral.errors import CheckpointError
+from hf_decentral.trainer.patches import _refuse_plugin_checkpoint
+from tests.plugin import loops
+from tests.processes import run
+
+pytestmark = pytest.mark.processes
+
+
+def _prepared(seed, *topology, **settings):
+    accelerator = loops.accelerator()
+    if topology:
+        DecentralizedPlugin(*topology, **settings).attach(accelerator)
+    torch.manual_seed(seed)
+    model = torch.nn.Linear(4, 1)
+    return accelerator, *accelerator.prepare(model, torch.optim.Adam(model.parameters()))
+
+
+def _both_ways(rank, folder):
+    accelerator, model, optimizer = _prepared(0)
+    accelerator.backward(model(torch.ones(4)).sum())
+    optimizer.step()
+    accelerator.save_state(f"{folder}/stock")
+    accelerator.wait_for_everyone()
+    saved = list(model.parameters()), optimizer.state_dict()["state"]
+    for topology, averaging in (("ring", "plain"), ("allreduce", "int4")):
+        accelerator, model, optimizer = _prepared(1, topology, averaging=averaging)
+        accelerator.load_state(f"{folder}/stock")
+        torch.testing.assert_close((list(model.parameters()), optimizer.state_dict()["state"]), saved)
+    accelerator.save_state(f"{folder}/ours")
+
+
+def test_the_plugin_loads_stock_checkpoints_and_the_other_way_is_refused(tmp_path):
+    run(2, _both_ways, str(tmp_path))
+    _refuse_plugin_checkpoint([], str(tmp_path / "stock"))
+    with pytest.raises(CheckpointError, match="--topology allreduce --averaging int4"):
+        _refuse_plugin_checkpoint([], str(tmp_path / "ours"))
