@@ -99,7 +99,7 @@ def _check_delay(plan: Plan, delay: int) -> None:
         raise SettingsError(
             f"delay={delay!r} was given with order={order.value!r}",
             f"expected a whole number of steps, {least}{most}",
-            "leave it out, or use order='awc' for exchanges that travel behind the computing",
+            f"give delay={least}, or use order='awc' for exchanges that travel behind the computing",
         )
     if plan.late_by and not plan.method.delays:
         raise SettingsError(
@@ -120,5 +120,6 @@ def too_many_in_flight(topology: str, delay: int) -> SettingsError:
     return SettingsError(
         f"delay={delay} was given with topology {topology!r}, whose rounds are closer",
         "expected that an exchange lands before the next begins, in steps that are known beforehand",
-        f"write 'every({delay}, ...)' around the topology, or a smaller delay",
+        f"write 'every({delay}, ...)' around the topology (with an algorithm: period={delay}), or a smaller "
+        "delay",
     )

@@ -461,7 +461,7 @@ class Gossip:
             ("delay", under_way),
         ):
             before, now = state.get(name, getattr(plan, name)), getattr(plan, name)
-            if before != now and matters:
+            if matters and before != now and str(before).replace(" ", "") != str(now).replace(" ", ""):
                 raise wrong_checkpoint(f"{name} {before!r}", f"{name} {now!r}")
         self.discard()
         self.step = int(state.get("step", 0))

@@ -52,6 +52,9 @@ class Algorithm:
         if self.alone and period != self.period and "{period}" not in self.topology:
             raise _always_so(str(self), "period", self.period, period)
         if "{period}" not in self.topology:
+            if _word(self.averaging) == "blend":
+                expected = f"none: {self} averages one fragment in every step"
+                raise out_of_range("period", period, expected, f"write averaging='blend({period})'")
             own = not self.chooses
             raise no_period(str(self), self.topology if own else "...", period, own)
         return replace(self, period=period)
@@ -76,7 +79,7 @@ class Algorithm:
                 f"longer {self}",
                 f"leave averaging out, or name {'one of ' + ', '.join(codecs) if codecs else other}",
             )
-        return replace(self, order=order, averaging=averaging)
+        return replace(self, order=order, averaging=_with_defaults(self.averaging, averaging))
 
     def rounds(self, topology: str) -> str:
         """The name of the topology with which ``decentralize`` is to be called."""
@@ -105,6 +108,15 @@ def _with_codec(own: str, given: str) -> str:
         return given
     numbers = [part for part in split(own.partition("(")[2].partition(")")[0]) if part not in codecs]
     return f"{_word(own)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
+
+
+def _with_defaults(own: str, given: str) -> str:
+    """Return ``given`` with the arguments of ``own`` that it leaves out; algorithms may share a method."""
+    method, semicolon, rules = given.partition(";")
+    defaults, arguments = (split(text.partition("(")[2].rpartition(")")[0]) for text in (own, method))
+    if len(arguments) >= len(defaults) or method.count("(") != method.count(")"):
+        return given
+    return f"{_word(own)}({', '.join([*arguments, *defaults[len(arguments) :]])}){semicolon}{rules}"
 
 
 def _always_so(algorithm: str, part: str, own: object, given: object) -> SettingsError:

@@ -295,7 +295,9 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
         raise SettingsError(
             f"algorithm={name!r} was given with topology={base!r}",
             f"expected its own rounds, {rounds!r}",
-            "leave the topology out, and set the period for a round in every so many steps",
+            "leave the topology out, and set the period for a round in every so many steps"
+            if "{period}" in algorithm.topology
+            else "leave one of them out",
         )
     values["topology"] = rounds
     if not asked and (rounds != base or sources["topology"] == "default"):

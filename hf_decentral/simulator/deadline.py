@@ -41,5 +41,7 @@ def with_deadline(cluster: Cluster | None, deadline: float | None, setup: Setup)
     sample = cluster.law.mean * min(cluster.slow.get(w, 1.0) for w in range(setup.workers)) / setup.batch
     if not sample <= deadline < math.inf:
         expected = f"at least {sample:.3g} seconds, the fastest worker's mean time for one sample"
-        raise out_of_range("deadline", deadline, expected, f"try {cluster.law.mean:.3g}")
+        raise out_of_range(
+            "deadline", deadline, expected, f"give deadline={max(cluster.law.mean, 2 * sample):.3g}"
+        )
     return DeadlineCluster(**asdict(cluster), deadline=deadline)

@@ -40,6 +40,7 @@ class Changes(TypedDict, total=False):
     averaging: str | None
     order: str | None
     period: int | None
+    delay: int | None
 
 
 def simulate(
@@ -77,7 +78,7 @@ def simulate(
         progress: called with the number of steps taken, after each.
         save: a checkpoint, from which the same call goes on after a stop.
         diagnostics: also record sharpness and the effective learning rate; see :class:`Point`.
-        changes: ``lr``, ``averaging``, ``order``, ``period`` in the place of the algorithm's.
+        changes: ``lr``, ``averaging``, ``order``, ``period``, ``delay`` in the place of the algorithm's.
 
     Raises:
         DecentralizedError: bad arguments, numbers that are not finite, or an unusable checkpoint.
@@ -195,7 +196,13 @@ def _diagnostics(simulation: Simulation | Asynchronous) -> dict[str, float | Non
 
 
 def _algorithm(given: str | Algorithm, changes: Changes) -> Algorithm:
+    if unknown := changes.keys() - Changes.__annotations__.keys():
+        raise unknown_name("setting of an algorithm", min(unknown), Changes.__annotations__)
     algorithm = algorithms.build(given) if isinstance(given, str) else given
+    if (delay := changes.get("delay")) is not None:
+        if algorithm.alone:
+            raise out_of_range("delay", delay, f"none: {algorithm} has no global step", "omit it")
+        algorithm = replace(algorithm, delay=delay)
     algorithm = algorithm.every(changes.get("period")).using(changes.get("order"), changes.get("averaging"))
     lr = changes.get("lr")
     return algorithm if lr is None else replace(algorithm, lr=lr)

@@ -68,8 +68,8 @@ def evaluate(
 def _check_numbers(text: str, name: str, given: tuple[Any, ...], most: int) -> None:
     """See that a topology gets the whole numbers that it takes."""
     if not 0 < len(given) <= most or not all(type(number) is int and number >= 0 for number in given):
-        takes = f"whole numbers of 0 or more, at most {most}" if most else "no numbers"
-        advice = f"write {name!r} alone" + (f", or for example '{name}(2)'" if most else "")
+        takes = f"whole numbers of 0 or more, at most {most} of them" if most else "no numbers"
+        advice = f"write {name!r} alone" + (f", or for example '{name}(4)'" if most else "")
         raise SettingsError(f"topology {text!r} was given", f"{name!r} takes {takes}", advice)
 
 

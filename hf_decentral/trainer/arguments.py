@@ -16,7 +16,7 @@ from transformers.training_args import OptimizerNames
 
 from hf_decentral.errors import SettingsError, unknown_name
 from hf_decentral.optimizers import algorithms, table
-from hf_decentral.plugin import settings
+from hf_decentral.plugin import launch, settings
 from hf_decentral.plugin.devices import use_cpu
 from hf_decentral.plugin.flags import option
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -95,8 +95,9 @@ class DecentralizedArguments:
     )
 
     def __post_init__(self) -> None:
-        if _name(self.optim) == str(TrainingArguments.default_optim) and self.algorithm in algorithms.TABLE:
-            self.optim = algorithms.TABLE[str(self.algorithm)].optimizer
+        algorithm = settings.resolve(_given(self)).algorithm  # type: ignore[arg-type]
+        if algorithm and _name(self.optim) == str(TrainingArguments.default_optim):
+            self.optim = _optimizer_of(algorithm, self)
         name = checked(self.optim)
         settle(self)  # type: ignore[arg-type]  # settings that do not go together end here already
         if not getattr(self, "use_cpu", False):
@@ -134,6 +135,18 @@ class DecentralizedSeq2SeqTrainingArguments(  # type: ignore[misc]
 
 def _name(optim: Any) -> str:
     return str(getattr(optim, "value", optim))  # transformers may hold a member of its enumeration
+
+
+def _optimizer_of(algorithm: str, args: Any) -> str:
+    """Return an algorithm's optimizer, and name it: a default that was spelled out cannot be recognized."""
+    name = algorithms.build(algorithm).optimizer
+    message = f"algorithm={algorithm} trains with --optim {name}; any name but {args.optim} overrides that."
+    adam = ("adam_beta1", "adam_beta2", "adam_epsilon")
+    changed = [flag for flag in adam if getattr(args, flag) != getattr(TrainingArguments, flag)]
+    if changed and "betas" not in table.settings_of(name):
+        message += f" It ignores --{', --'.join(changed)}; the algorithm's own are arguments of --averaging."
+    launch.warn_once(message)
+    return name
 
 
 def checked(optim: Any) -> str:

@@ -6,7 +6,7 @@ import torch
 
 from hf_decentral import averaging, decentralize, topology
 from hf_decentral.codecs.blockwise import Stochastic
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.transport import Memory
 
@@ -221,3 +221,28 @@ def test_random_groups_leave_a_known_share_of_the_spread():
 def test_bad_settings_are_refused(method, setting):
     with pytest.raises(SettingsError, match=setting):
         averaging.build(method)
+
+
+@pytest.mark.parametrize(
+    ("given", "meant"),
+    [
+        ("blend", "blend(1, 0.25)"),
+        ("blend(2); *.bias: own", "blend(2, 0.25); *.bias: own"),
+        ("blend(2,0)", "blend(2,0)"),
+    ],
+)
+def test_arguments_that_are_left_out_are_the_algorithms_own(given, meant):
+    assert algorithms.build("dasgd").using(averaging=given).averaging == meant
+
+
+def test_spaces_in_a_method_do_not_make_it_another_one_on_resume():
+    def optimizer(method):
+        x = torch.ones(N, SIZE, requires_grad=True)
+        return decentralize(
+            torch.optim.SGD([x]), "complete", order="atc", averaging=method, transport=Memory(N)
+        )
+
+    saved = optimizer("blend(1, 0.25)").state_dict()
+    optimizer("blend(1,0.25)").load_state_dict(saved)
+    with pytest.raises(MismatchError, match="averaging"):
+        optimizer("blend(1, 0.5)").load_state_dict(saved)

@@ -171,3 +171,14 @@ def test_where_all_curvatures_are_equal_the_mean_does_not_depend_on_who_meets_wh
         simulate(given, "dpsgd", name, 8, steps=20, skew=0.1).loss for name in ("ring", "complete", "aer")
     ]
     assert losses == pytest.approx([losses[0]] * 3, rel=1e-12)
+
+
+def test_a_delay_reaches_the_algorithm_and_other_keywords_are_refused():
+    def loss(algorithm, **changes):
+        return simulate(small(), algorithm, "ring", 4, steps=12, **changes).loss
+
+    assert loss("dasgd", delay=3) == loss(replace(algorithms.build("dasgd"), delay=3)) != loss("dasgd")
+    with pytest.raises(SettingsError, match="'learning_rate'"):
+        loss("dasgd", learning_rate=5.0)
+    with pytest.raises(SettingsError, match="no global step"):
+        loss("adsgd", delay=3)
