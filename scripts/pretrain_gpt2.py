@@ -29,7 +29,6 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.elastic.handler import Stranded
 from hf_decentral.errors import LeftBehind, no_traceback, out_of_range, unknown_name
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.compare import compare, verdict
@@ -467,9 +466,6 @@ def main(arguments: list[str]) -> None:
             return finish(run, train(run))
         except LeftBehind as error:
             logging.warning("%s Joining again.", str(error).splitlines()[0])
-        except Stranded:
-            logging.warning("Resume from %s.", run.folder.save(run.step))
-            raise
 
 
 if __name__ == "__main__":

@@ -179,7 +179,11 @@ class LoopPreemption:
             accelerator.end_training = partial(self._end_training, accelerator.end_training)
         # Gradients of an unfinished accumulation window are in no checkpoint.
         if accelerator.sync_gradients and self._active.should_stop():
-            self._active.save_and_exit(save if callable(save) else partial(accelerator.save_state, save))
+            self._active.save_and_exit(self.saver(save))
+
+    def saver(self, save: str | os.PathLike[str] | Callable[[], object] | None) -> Callable[[], object]:
+        """Return the function that saves."""
+        return save if callable(save) else partial(self._accelerator.save_state, save)
 
     def _end_training(self, original: Callable[[], None]) -> None:
         if self._active is not None:

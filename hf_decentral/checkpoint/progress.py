@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
+from typing import Any
 
 from torch.optim import Optimizer
 
@@ -15,11 +16,11 @@ class Progress:
     """Counts the steps that are done.
 
     Attributes:
-        seed: of the order of the data. Random states in a checkpoint no longer show it.
+        seeds: of each prepared loader's order. Random states in a checkpoint no longer show them.
     """
 
     def __init__(self) -> None:
-        self.seed: int | None = None
+        self.seeds: dict[int, int] = {}
         self._done = self._loaded = 0
 
     def first_step(self, given: int | None, announce: bool) -> int:
@@ -43,11 +44,11 @@ class Progress:
                 yield step
             updated()
 
-    def state_dict(self) -> dict[str, int | None]:
-        """Return the steps that are done, and the seed."""
-        return {"steps": self._done, "seed": self.seed}
+    def state_dict(self) -> dict[str, Any]:
+        """Return the steps that are done, and the seeds."""
+        return {"steps": self._done, "seeds": dict(self.seeds)}
 
-    def load_state_dict(self, state: Mapping[str, int | None]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint; earlier formats have no such state."""
-        self._done = self._loaded = state.get("steps") or 0
-        self.seed = state.get("seed", self.seed)
+        self._done = self._loaded = state.get("steps", 0)
+        self.seeds.update(state.get("seeds", {}))

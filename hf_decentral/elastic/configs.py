@@ -9,9 +9,10 @@ from typing import Any
 
 from torch import nn
 
-# These say where a model was loaded from, or change when it is saved.
+# These say where a model was loaded from, or change when it is used or saved.
 _INCIDENTAL = {
-    *("_name_or_path", "architectures", "dtype", "transformers_version", "use_cache"),
+    *("_name_or_path", "architectures", "dtype", "transformers_version", "use_cache", "problem_type"),
+    "modules_to_save",  # PEFT repeats its entries on loading; the layout of the weights shows them
     *("auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"),
 }
 _LONGEST = 80  # characters of a value; hosts publish all of them twice a second

@@ -17,7 +17,6 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.errors import DataError
 
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
@@ -36,22 +35,25 @@ def shard(dataset: Any, slot: int, slots: int) -> Any:
 
 
 def step_batches(
-    loader: Any, steps: Iterable[int], per_step: int, progress: Progress
+    loader: Any, steps: Iterable[int], per_step: int, first_seed: Callable[[int], int]
 ) -> Iterator[tuple[int, list[Any]]]:
-    """Yield consecutive steps with their micro-batches, starting at the first step's place in the data."""
+    """Yield consecutive steps with their micro-batches, starting at the first step's place in the data.
+
+    ``first_seed`` maps the loader's present seed to the one with which the run began.
+    """
     if not isinstance(loader, Sized) or not hasattr(loader, "set_epoch") or not len(loader):
         raise DataError(
             f"batches() was given a {type(loader).__name__} that is empty or not prepared",
             "expected a prepared DataLoader with at least one batch",
             "pass it through accelerator.prepare(), or read the data yourself inside plugin.steps()",
         )
-    batches, shuffle = None, _shuffler(loader, progress)  # before joining changes the seed
+    batches, shuffle = None, _shuffler(loader, first_seed)  # before joining changes the seed
     for step in steps:
         batches = batches or _endless(loader, step * per_step, shuffle)
         yield step, list(islice(batches, per_step))
 
 
-def _shuffler(loader: Any, progress: Progress) -> Callable[[int], object]:
+def _shuffler(loader: Any, first_seed: Callable[[int], int]) -> Callable[[int], object]:
     """Return a function that seeds an epoch's order. In a new order, a returning host would repeat rows."""
     sampler = loader
     while inner := getattr(sampler, "batch_sampler", None) or getattr(sampler, "sampler", None):
@@ -59,7 +61,7 @@ def _shuffler(loader: Any, progress: Progress) -> Callable[[int], object]:
     if isinstance(sampler, SeedableRandomSampler) or not isinstance(sampler, _RANDOM_SAMPLERS):
         return lambda epoch: None
     generator = sampler.generator = sampler.generator or torch.Generator().manual_seed(torch.initial_seed())
-    seed = progress.seed = generator.initial_seed() if progress.seed is None else progress.seed
+    seed = first_seed(generator.initial_seed())
     return lambda epoch: generator.manual_seed((seed + epoch) % 2**64)
 
 

@@ -30,10 +30,6 @@ T = TypeVar("T")
 _PROTOCOL = "3"  # raise it when messages between hosts change, the quantized ones included
 
 
-class Stranded(Preempted):
-    """A signal came while this host waited for others. It holds its last complete step, not yet saved."""
-
-
 class ElasticHandler(SyncHandler):
     """Synchronizes hosts that come and go. A loop calls ``join``, ``begin_step`` each step, and ``finish``.
 
@@ -42,6 +38,8 @@ class ElasticHandler(SyncHandler):
     Attributes:
         joined: whether this host takes part in the run now.
         slots: those that take part, or did so at the end.
+        started_run: whether the last ``join`` found no live run, and so started it.
+        save: saves the last complete step, if a signal comes while this host waits for others.
     """
 
     reduces_gradients = True
@@ -50,7 +48,8 @@ class ElasticHandler(SyncHandler):
     def __init__(self, config: SyncConfig, elastic: ElasticConfig, topology: str) -> None:
         super().__init__(config)
         self.elastic, self.topology = elastic, topology
-        self.joined = False
+        self.joined = self.started_run = False
+        self.save: Callable[[], object] | None = None
         self.slots = [elastic.slot]
         self._state: TrainingState | None = None
         self._params: dict[str, Tensor] = {}
@@ -74,7 +73,7 @@ class ElasticHandler(SyncHandler):
             run: what else must be equal on all hosts, by subject.
         """
         state = self._state = self._state or self._open(objects, run)
-        step = self._lead(lambda: self._membership.join(step))
+        step, self.started_run = self._lead(lambda: self._membership.join(step))
         for _ in range(self._host.lead(lambda: len(state.received))):
             if self._host.leads:
                 self._host.share(state.received.pop(0))
@@ -138,8 +137,12 @@ class ElasticHandler(SyncHandler):
             self.joined, self.slots = False, []
             raise
         if status:
-            stop, self.joined = Stranded if self.joined else Preempted, False
-            raise stop(status)
+            save, self.joined = self.save if self.joined else None, False
+            folder = save and save()
+            if self._host.leads:
+                outcome = f"Resume from {folder or 'the checkpoint'}" if save else "Nothing was saved"
+                logger.warning("Stopped by a signal while waiting for other hosts. %s.", outcome)
+            raise Preempted(status)
         return cast(T, result)
 
     def begin_step(self, step: int) -> None:
@@ -198,7 +201,7 @@ class ElasticHandler(SyncHandler):
 
     def leave(self) -> None:
         """Disconnect; the other hosts continue without this one."""
-        self.joined, self._state, self._params = False, None, {}
+        self.joined, self._state, self._params, self.save = False, None, {}, None
         while self._hooks:
             self._hooks.pop().remove()
         if hasattr(self, "_membership"):

@@ -68,11 +68,11 @@ class Membership:
         """Bytes sent to other hosts, in all groups."""
         return self._sent_before + sum(self.group.sent_bytes)
 
-    def join(self, step: int) -> int:
-        """Enter the run with the state of ``step``, and return the step to continue from."""
+    def join(self, step: int) -> tuple[int, bool]:
+        """Enter with the state of ``step``; return the step to continue from, and whether the run is new."""
         self.status.step, self._waiting_since = step, time.monotonic()
         self.regroup(between_steps=True)
-        return self.status.step
+        return self.status.step, self.status.committed[1] == 0
 
     def begin_step(self, step: int) -> None:
         """Admit waiting hosts, and follow members that have left the group. Otherwise sends nothing."""
@@ -284,7 +284,6 @@ class Membership:
 def _exit_if_signalled() -> None:
     """Signals are deferred to the end of the step, which may never come."""
     if number := getattr(signal.getsignal(signal.SIGTERM), "received", 0):
-        logger.warning("Stopped by a signal while waiting for other hosts.")
         raise Preempted(128 + number)
 
 

@@ -425,7 +425,9 @@ class DecentralizedPlugin:
         if self.elastic is not None and not self._sharded:
             launch.warn_once("plugin.shard(dataset) was not called, so all hosts may read the same rows.")
         steps = self.steps(total, start, same)
-        return step_batches(loader, steps, self.accelerator.gradient_accumulation_steps, self.progress)
+        number = next((k for k, held in enumerate(self.accelerator._dataloaders) if held is loader), -1)
+        first_seed = partial(self.progress.seeds.setdefault, number)
+        return step_batches(loader, steps, self.accelerator.gradient_accumulation_steps, first_seed)
 
     def exit_if_preempted(self, save: str | os.PathLike[str] | Callable[[], object] | None = None) -> None:
         """Save and exit on all workers if one has received SIGTERM or Ctrl-C. Call it after every step.
@@ -442,6 +444,8 @@ class DecentralizedPlugin:
         """
         with self.naming():
             self._preemption.check(save)
+        if self.elastic is not None:
+            self.elastic.save = self._preemption.saver(save)
 
     def gather(self, value: Any) -> list[Any]:
         """The value of every process, in the order of workers; tensors arrive on the CPU. Collective.

@@ -14,7 +14,7 @@ from transformers.trainer_callback import ExportableState, TrainerCallback
 from hf_decentral.checkpoint.folder import is_complete
 from hf_decentral.elastic.configs import digest
 from hf_decentral.elastic.data import shard
-from hf_decentral.elastic.handler import ElasticHandler, Stranded
+from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.errors import CheckpointError, LeftBehind
 from hf_decentral.plugin.elastic import unsupported
 from hf_decentral.trainer.saving import checkpoints
@@ -116,9 +116,6 @@ class ElasticTraining:
                 return
             except LeftBehind as error:
                 logger.warning("%s Joining again.", str(error).splitlines()[0])
-            except Stranded:
-                logger.warning("Resume from %s.", trainer._save_last(loop["model"], None))
-                raise
 
     def _join(self, loader: Any) -> None:
         trainer, state = self._trainer, self._trainer.state
@@ -136,24 +133,26 @@ class ElasticTraining:
             run["the tokenizer"] = f"vocabulary {digest(tokenizer.get_vocab())}"
         counted = trainer._globalstep_last_logged
         step = self._handler.join(state.global_step, objects, run)
-        if step == 0 and self._resume is not False and self._own not in _trained_in:
-            self._check_new_run()
+        if self._handler.started_run and self._own not in _trained_in:
+            self._check_start(step)
+        self._handler.save = partial(trainer._save_last, trainer.model, None)
         _trained_in.add(self._own)
         # Logged losses are means over the steps that this host took.
         trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + step - counted
         trainer._globalstep_last_logged = step
         trainer._tr_loss.zero_()
 
-    def _check_new_run(self) -> None:
-        """Launchers restart hosts, and a script that looks for checkpoints in output_dir finds none."""
-        if _newest_checkpoint(self._own) or Path(self._own, TRAINING_ARGS_NAME).exists():
+    def _check_start(self, step: int) -> None:
+        """Launchers restart hosts, and a script that looks for checkpoints in output_dir misses these."""
+        own = Path(self._own)
+        later = any(saved > step and is_complete(path) for saved, path in checkpoints(own).items())
+        if later or (step == 0 and (own / TRAINING_ARGS_NAME).exists()):
             raise CheckpointError(
-                f"the run would start at step 0, but {self._own!r} holds earlier checkpoints or a model",
-                "a new run does not replace them",
-                "continue from checkpoints with resume_from_checkpoint=True, or give another output_dir; "
-                "resume_from_checkpoint=False starts anew in this one",
+                f"the run would start at step {step}, but {self._own!r} holds a later checkpoint or a model",
+                "a restart does not replace them",
+                "continue with resume_from_checkpoint=True, give another output_dir, or delete them",
             )
-        if self._resume:
+        if step == 0 and self._resume:
             logger.warning("No host has a checkpoint to resume from. Starting at step 0.")
 
     def _get_batch_samples(self, get: Method, *args: Any, **kwargs: Any) -> Any:
@@ -164,12 +163,22 @@ class ElasticTraining:
         """Joining seeds the random numbers by slot and step."""
 
     def _finalize_training(self, finalize: Method, *args: Any, **kwargs: Any) -> Any:
-        self._handler.finish()
+        if self._handler.joined:
+            self._handler.finish()
         return finalize(*args, **kwargs)
 
     def _evaluate(self, evaluate: Method, *args: Any, **kwargs: Any) -> Any:
+        if self._handler.joined and self._trainer.control.should_training_stop and not self._all_evaluate():
+            self._handler.finish()  # the others may train on, and would not answer
         with self._handler.averaged(self._trainer.model):
             return evaluate(*args, **kwargs)
+
+    def _all_evaluate(self) -> bool:
+        """Return whether the schedule has an evaluation now; a host that stops early adds one of its own."""
+        state, strategy = self._trainer.state, self._trainer.args.eval_strategy
+        if strategy == "steps" and state.global_step % state.eval_steps == 0:
+            return True
+        return bool(state.global_step >= state.max_steps or (strategy == "epoch" and state.epoch % 1 == 0))
 
     _predict = _evaluate
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -20,7 +22,7 @@ from hf_decentral.experiments.run_folder import slot_folder
 from hf_decentral.trainer import elastic
 from tests import processes
 from tests.elastic import hosts
-from tests.elastic.test_training import ROWS, Model, prepared, take_step, weights
+from tests.elastic.test_training import ROWS, Model, StopAtOnce, prepared, take_step, weights
 from tests.plugin import loops
 
 pytestmark = pytest.mark.processes
@@ -49,10 +51,10 @@ def _again(rank, store, folder):
 
     Trainer(Scored(0), TrainingArguments(folder, max_steps=3, **COMMON), train_dataset=DATA).train()
     assert restarted(True) == 1, "the checkpoint of the run without a lighthouse counts"
-    with pytest.raises(CheckpointError, match="would start at step 0"):
-        restarted(None)
-    assert Path(folder, "slot-0/checkpoint-4").exists()
-    assert (restarted(True), restarted(False)) == (0, 4)
+    for resume, step in ((None, 0), (False, 0), (f"{folder}/checkpoint-3", 3)):
+        with pytest.raises(CheckpointError, match=f"would start at step {step}"):
+            restarted(resume)
+    assert Path(folder, "slot-0/checkpoint-4").exists() and restarted(True) == 0
     assert trainer(folder, max_steps=2, slots=1).train().global_step == 2, "a second phase of one script"
 
 
@@ -86,6 +88,22 @@ def test_schedules_and_early_stopping_follow_the_mean_of_the_hosts_metrics(tmp_p
     (first, own), (second, other) = hosts.run(2, _plateau, str(tmp_path))
     assert first == second and own != other
     assert first[1] == min((a + b) / 2 for a, b in zip(own, other, strict=True))
+
+
+def _early(rank, store, folder, topology):
+    own = trainer(
+        folder, [] if rank else [StopAtOnce()], DATA, max_steps=5, topology=topology,
+        eval_strategy="epoch", save_strategy="no", metric_for_best_model="loss",
+    )  # fmt: skip
+    steps = own.train().global_step
+    store.set(f"{rank} ended", "")
+    store.wait(["1 ended", "2 ended"])
+    return steps, own.is_world_process_zero()
+
+
+@pytest.mark.parametrize("topology", ["allreduce", "ring"])
+def test_a_host_that_stops_early_evaluates_alone(tmp_path, topology):
+    assert hosts.run(3, _early, str(tmp_path), topology) == [(1, False), (5, True), (5, False)]
 
 
 def _rates(rank, store):
@@ -124,6 +142,33 @@ def _stranded(rank, store, folder):
 def test_the_last_survivor_saves_on_a_signal_and_does_not_publish(tmp_path):
     assert hosts.run(2, _stranded, str(tmp_path)) == [False, None]
     assert [path.name for path in (tmp_path / "slot-0").iterdir()] == ["checkpoint-3"]
+
+
+def _stranded_loop(rank, store, folder):
+    plugin, model, optimizer, loader = prepared(Model(0), "allreduce", slots=2)
+    with suppress(Preempted):
+        for step, batches in plugin.batches(loader, 50):
+            LastSurvivor(rank, store).on_step_begin(None, SimpleNamespace(global_step=step), None)
+            take_step(plugin, model, optimizer, batches)
+            plugin.exit_if_preempted(folder)
+    plugin, loaded, *_ = prepared(Model(1), "allreduce", slots=2)
+    plugin.accelerator.load_state(folder)
+    return plugin.progress.state_dict()["steps"], torch.equal(weights(loaded), weights(model))
+
+
+def test_the_last_survivor_of_a_loop_saves_its_last_complete_step(tmp_path):
+    assert hosts.run(2, _stranded_loop, str(tmp_path / "last")) == [(3, True), None]
+
+
+def _two_loaders(rank):
+    plugin = DecentralizedPlugin("allreduce").attach(accelerator := loops.accelerator())
+    seeded = (DataLoader(range(8), 8, True, generator=torch.Generator().manual_seed(k)) for k in (1, 2))
+    return [next(plugin.batches(accelerator.prepare(loader), 1))[1][0].tolist() for loader in seeded]
+
+
+def test_each_loader_keeps_its_own_seed():
+    ((first, second),) = processes.run(1, _two_loaders)
+    assert first != second
 
 
 def loop(topology, load=None, save=None, **settings):

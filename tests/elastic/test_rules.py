@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import pickle
 from dataclasses import asdict
+from functools import partial
 
 import pytest
 import torch
@@ -14,7 +15,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.elastic import quorum
 from hf_decentral.elastic.configs import describe_configs
 from hf_decentral.elastic.data import shard, step_batches
@@ -107,13 +107,14 @@ def test_a_returning_host_continues_the_shuffled_order(processes):
         shuffled = DataLoader(range(10 * processes), shuffle=True)
         return prepare_data_loader(shuffled, num_processes=processes, process_index=0)
 
-    def rows(loader, start, progress):
-        return [int(batch) for _, (batch,) in step_batches(loader, range(start, 30), 1, progress)]
+    def rows(loader, start, seeds):
+        first_seed = partial(seeds.setdefault, 0)
+        return [int(batch) for _, (batch,) in step_batches(loader, range(start, 30), 1, first_seed)]
 
-    whole = rows(used := loader(), 0, progress := Progress())
+    whole = rows(used := loader(), 0, seeds := {})
     assert whole[:10] != whole[10:20]
     torch.manual_seed(1)  # as joining does
-    assert rows(used, 14, progress) == rows(loader(), 14, Progress()) == whole[14:]
+    assert rows(used, 14, seeds) == rows(loader(), 14, {}) == whole[14:]
 
 
 def test_shares_are_equally_long_and_cover_the_data():
@@ -150,6 +151,7 @@ def test_hosts_compare_what_configurations_say_but_not_where_they_came_from(tmp_
         config = GPT2Config(n_layer=1, n_embd=8, n_head=heads, vocab_size=16, bos_token_id=0, eos_token_id=0)
         model = GPT2LMHeadModel(config)
         if folder:
+            model.config.problem_type = "regression"  # as a classifier's first forward pass sets it
             model.save_pretrained(folder)
             model = GPT2LMHeadModel.from_pretrained(folder)
         lora = LoraConfig(lora_alpha=alpha, target_modules=["c_fc", "c_attn"], fan_in_fan_out=True)
