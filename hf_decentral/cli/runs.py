@@ -79,6 +79,8 @@ def identity(settings: Simulation, combination: Combination) -> dict[str, Any]:
     shared = {name: getattr(settings, name) for name in SHARED}
     # Only where set, so that runs kept without these flags are still found.
     shared |= {name: value for name in ("deadline", "diagnostics") if (value := getattr(settings, name))}
+    if settings.delay is not None:
+        shared["delay"] = settings.delay
     return {**asdict(combination), **shared, "version": metadata.version("hf-decentral")}
 
 
@@ -206,6 +208,7 @@ class Runner:
                 averaging=settings.averaging,
                 order=settings.order,
                 period=settings.period,
+                delay=settings.delay,
                 skew=combination.skew,
                 record=settings.record,
                 cluster=settings.cluster_of(combination.workers),

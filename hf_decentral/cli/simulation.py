@@ -113,10 +113,11 @@ class Simulation:
         metavar="SECONDS|LIST",
     )
     diagnostics: bool = _output(False, "Also record sharpness and the effective learning rate.")
+    delay: int | None = _training(None, "Local steps that an exchange may take. Default: the algorithm's.")
 
     def check(self) -> None:
         """Refuse what no run can use, names first: those are checked without importing torch."""
-        check_least(self, steps=1, dim=1, batch_size=1, period=1, record=1)
+        check_least(self, steps=1, dim=1, batch_size=1, period=1, record=1, delay=0)
         check_name("problem", self.problem, problems.names())
         check_name("order", self.order, ORDERS)
         check_name("answer to NaN", self.nan, NAN)

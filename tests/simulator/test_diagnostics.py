@@ -86,3 +86,19 @@ def test_the_flags_reach_the_runs(tmp_path, monkeypatch):
         runs = json.loads((tmp_path / "a.json").read_text())["runs"]
         assert [run["seconds"] for run in runs] == pytest.approx(seconds)
     assert runs[0]["sharpness"] > 0
+
+
+def test_a_run_with_another_delay_is_not_taken_from_the_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("hf_decentral.cli.curves.ACROSS", ())
+    command = "simulate --problem quadratic --algorithms local_sgd --period 4 --workers 4 --steps 10 --resume"
+    distances = []
+    for delay in (None, 0, 3):
+        flags = [] if delay is None else ["--delay", str(delay)]
+        result = CliRunner().invoke(build_app(), [*command.split(), "--json", "a.json", *flags])
+        assert result.exit_code == 0, result.output
+        (run,) = json.loads((tmp_path / "a.json").read_text())["runs"]
+        distances.append(run["points"][-1]["consensus_distance"])
+        same = simulate("quadratic", "local_sgd", workers=4, steps=10, period=4, delay=delay)
+        assert distances[-1] == pytest.approx(same.points[-1].consensus_distance)
+    assert distances[1] != distances[2]
