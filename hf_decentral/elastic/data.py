@@ -17,9 +17,11 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from hf_decentral.elastic.configs import digest
 from hf_decentral.errors import DataError
 
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
+_COMPARED_ROWS = 64
 
 
 def shard(dataset: Any, slot: int, slots: int) -> Any:
@@ -32,6 +34,19 @@ def shard(dataset: Any, slot: int, slots: int) -> Any:
         )
     rows = [(first + slot) % len(dataset) for first in range(0, len(dataset), slots)]
     return dataset.select(rows) if hasattr(dataset, "column_names") else Subset(dataset, rows)
+
+
+def describe_rows(dataset: Any) -> dict[str, str]:
+    """Return a hash of some rows' stored token ids, if there are any.
+
+    Slots overlap if hosts shuffle or split the data differently. Other columns may hold local paths, and
+    transforms and other kinds of dataset may be random, so those are not compared.
+    """
+    if not hasattr(dataset, "with_format") or "input_ids" not in dataset.column_names:
+        return {}
+    rows = range(0, len(dataset), max(1, len(dataset) // _COMPARED_ROWS))
+    tokens = dataset.with_format(None, columns=["input_ids"])[list(rows)]["input_ids"]
+    return {"the training rows or their order": f"hash {digest(tokens)}"}
 
 
 def step_batches(

@@ -13,7 +13,7 @@ from transformers.trainer_callback import ExportableState, TrainerCallback
 
 from hf_decentral.checkpoint.folder import is_complete
 from hf_decentral.elastic.configs import digest
-from hf_decentral.elastic.data import shard
+from hf_decentral.elastic.data import describe_rows, shard
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.errors import CheckpointError, LeftBehind
 from hf_decentral.plugin.elastic import unsupported
@@ -62,6 +62,7 @@ class ElasticTraining:
         self._output = trainer.args.output_dir
         self._own = str(Path(self._output, f"slot-{handler.elastic.slot}"))
         self._resume: Any = None
+        self._rows: dict[str, str] = {}
         trainer.callback_handler.callbacks.insert(0, _SharedMetric(handler))
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
@@ -80,6 +81,7 @@ class ElasticTraining:
         trainer.train_dataset = shard(whole, handler.elastic.slot, handler.elastic.slots)
         trainer.args.output_dir = self._own
         try:
+            self._rows = describe_rows(whole)
             Path(self._own).mkdir(parents=True, exist_ok=True)
             result = train(resume_from_checkpoint, None, *args, **kwargs)
         except BaseException:
@@ -132,7 +134,7 @@ class ElasticTraining:
         if hasattr(tokenizer, "get_vocab"):
             run["the tokenizer"] = f"vocabulary {digest(tokenizer.get_vocab())}"
         counted = trainer._globalstep_last_logged
-        step = self._handler.join(state.global_step, objects, run)
+        step = self._handler.join(state.global_step, objects, run | self._rows)
         if self._handler.started_run and self._own not in _trained_in:
             self._check_start(step)
         self._handler.save = partial(trainer._save_last, trainer.model, None)

@@ -12,12 +12,13 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from datasets import Dataset
 from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.errors import CheckpointError
+from hf_decentral.errors import CheckpointError, MismatchError
 from hf_decentral.experiments.run_folder import slot_folder
 from hf_decentral.trainer import elastic
 from tests import processes
@@ -104,6 +105,40 @@ def _early(rank, store, folder, topology):
 @pytest.mark.parametrize("topology", ["allreduce", "ring"])
 def test_a_host_that_stops_early_evaluates_alone(tmp_path, topology):
     assert hosts.run(3, _early, str(tmp_path), topology) == [(1, False), (5, True), (5, False)]
+
+
+class Tokens(Scored):
+    def forward(self, input_ids):
+        return super().forward(ROWS[input_ids[:, 0]])
+
+
+def _shuffled(rank, store, folder):
+    def randomly(rows):
+        return {"input_ids": torch.randint(len(ROWS), (len(rows["input_ids"]), 1))}
+
+    class AwaitRefusal(TrainerCallback):
+        def on_step_end(self, *args, **kwargs):
+            store.set("running", "")
+            store.wait(["refused"])
+
+    rows = Dataset.from_dict({"input_ids": [[k] for k in range(len(ROWS))], "path": [f"/{rank}"] * len(ROWS)})
+    rows = rows.shuffle(seed=rank // 2).with_transform(randomly)
+    settings = {"max_steps": 2, "seed": rank, "save_strategy": "no", "slots": 2, "slot": rank % 2}
+    args = DecentralizedTrainingArguments(folder, **COMMON, **settings)
+    own = DecentralizedTrainer(Tokens(0), args, train_dataset=rows, callbacks=[AwaitRefusal()])
+    if rank < 2:
+        return own.train().global_step
+    store.wait(["running"])
+    try:
+        with pytest.raises(MismatchError, match="differs from the run in the training rows"):
+            own.train()
+    finally:
+        store.set("refused", "")
+    return None
+
+
+def test_a_host_that_shuffled_the_rows_differently_is_refused(tmp_path):
+    assert hosts.run(3, _shuffled, str(tmp_path)) == [2, 2, None]
 
 
 def _rates(rank, store):
