@@ -21,14 +21,20 @@ class Progress:
 
     def __init__(self) -> None:
         self.seeds: dict[int, int] = {}
-        self._done = self._loaded = 0
+        self._done = 0
+        self._loaded: int | None = None
 
-    def first_step(self, given: int | None, announce: bool) -> int:
+    def first_step(self, given: int | None, total: int, announce: bool) -> int:
         """Return the given step; else that of the checkpoint loaded since the last loop, or 0."""
-        loaded, self._loaded = self._loaded, 0
-        if given is None and loaded and announce:
-            logger.warning("Continuing after step %d of the checkpoint; start=0 would count anew.", loaded)
-        return loaded if given is None else given
+        loaded, self._loaded = self._loaded, None
+        if given is not None or loaded is None:
+            return given or 0
+        if announce and loaded:
+            message = "The checkpoint is at step %d, so %d of %d steps remain; start=0 would count anew."
+            logger.warning(message, loaded, max(0, total - loaded), total)
+        elif announce:
+            logger.warning("The checkpoint holds no step, so the loop counts from 0; start= sets another.")
+        return loaded
 
     def count(self, steps: Iterable[int], optimizers: Iterable[Optimizer]) -> Iterator[int]:
         """Yield the steps. Each is done with its update, since a loop may save before or after that."""

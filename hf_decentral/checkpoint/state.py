@@ -16,6 +16,7 @@ import logging
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -32,6 +33,7 @@ from hf_decentral.checkpoint.folder import (
     agreed,
     check,
     delete_oldest,
+    is_complete,
     last_common,
     not_loaded,
     number_of,
@@ -325,14 +327,14 @@ def load_state(
     if input_dir is None and project.automatic_checkpoint_naming:
         folders = list(numbered(_parent(plugin), _NUMBERED).values())
         last = folders[-1] if folders else _parent(plugin) / f"{_NUMBERED}0"
-        folder = last_common(folders, plugin.handler.gather) or last
+        folder = last_common(folders, plugin.handler.gather, lambda f: is_complete(f) or _is_stock(f)) or last
     else:
         folder = _named(input_dir)
     saving = Saving(folder, accelerator.process_index, plugin.handler.gather)
     first = accelerator.is_local_main_process and folder.parent.is_dir()
     agreed(plugin.handler.gather, lambda: saving.recover() if first else None, not_loaded(folder))
     if all(plugin.handler.gather(_is_stock(folder))):
-        return _load_stock(plugin, input_dir, load_model_kwargs)
+        return _load_stock(plugin, folder, load_model_kwargs)
     restore(plugin, folder, lambda: _read(plugin, folder), lambda *read: _put(plugin, folder, *read))
     number = number_of(folder, _NUMBERED)
     if project.automatic_checkpoint_naming and number is not None:
@@ -343,10 +345,12 @@ def _is_stock(folder: Path) -> bool:
     return not (folder / MANIFEST).exists() and any(folder.glob("random_states_*.pkl"))
 
 
-def _load_stock(plugin: Run, folder: str | os.PathLike[str] | None, options: dict[str, Any]) -> None:
+def _load_stock(plugin: Run, folder: Path, options: dict[str, Any]) -> None:
     if plugin.accelerator.is_local_main_process:
         logger.warning("The checkpoint holds a single replica; all workers continue from it.")
-    Accelerator.load_state(plugin.accelerator, folder, **options)
+    load = partial(Accelerator.load_state, plugin.accelerator, str(folder), **options)
+    agreed(plugin.handler.gather, load, not_fitting(folder))
+    plugin.progress.load_state_dict({})
     plugin.handler.load_state_dict(())
     for handle in plugin.handler.handles:
         handle.unite()  # resets the averaging method's state, which belonged to one worker

@@ -212,7 +212,7 @@ class ElasticAllReduce(ElasticHandler):
             self._drifted = True
             logger.warning(
                 "The hosts' learning rates differ (%.3g to %.3g), so their weights drift apart. Give all the "
-                "same schedule; pass a metric that it depends on through plugin.elastic.mean().",
+                "same schedule; pass a metric that it depends on through plugin.mean().",
                 *(min(mean.rates), max(mean.rates)),
             )
         return mean

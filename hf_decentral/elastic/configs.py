@@ -14,6 +14,7 @@ _INCIDENTAL = {
     *("_name_or_path", "architectures", "dtype", "transformers_version", "use_cache", "problem_type"),
     "modules_to_save",  # PEFT repeats its entries on loading; the layout of the weights shows them
     *("auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"),
+    *("tokenizer_name_or_path", "tokenizer_kwargs"),
 }
 _LONGEST = 80  # characters of a value; hosts publish all of them twice a second
 
@@ -22,10 +23,13 @@ def describe_configs(model: nn.Module) -> dict[str, str]:
     """Return the fields of the transformers and PEFT configurations in a model, by subject."""
     configs: dict[int, Any] = {}
     for module in model.modules():
-        own = vars(module)
-        for config in (own.get("config"), *own.get("peft_config", {}).values()):
-            if hasattr(config, "to_dict"):
-                configs[id(config)] = config
+        own: dict[str, Any] = vars(module)
+        for name in ("config", "peft_config", "_peft_config"):  # the last: prompt learning
+            held = own.get(name, {})
+            by_adapter = isinstance(held, Mapping) and not hasattr(held, "to_dict")
+            for config in held.values() if by_adapter else [held]:
+                if hasattr(config, "to_dict"):
+                    configs[id(config)] = config
     fields: dict[str, list[Any]] = {}
     for config in configs.values():
         for name, value in _fields(config.to_dict()):

@@ -411,7 +411,7 @@ class DecentralizedPlugin:
         Raises:
             LeftBehind: here or in the loop's body, if this host was dropped. A new loop joins again.
         """
-        start = self.progress.first_step(start, self.accelerator.is_main_process)
+        start = self.progress.first_step(start, total, self.accelerator.is_main_process)
         steps: Iterable[int] = range(start, total)
         if self.elastic is not None:
             steps = elastic.steps(self.elastic, self.accelerator, total, start, same or {})
@@ -455,6 +455,15 @@ class DecentralizedPlugin:
             PeerLost: a worker did not answer within the deadline.
         """
         return self.handler.gather(value)
+
+    def mean(self, value: float) -> float:
+        """Return the mean of a number over all processes, bitwise equal on all. Collective.
+
+        With a lighthouse it includes the other live hosts only inside :meth:`steps`.
+        """
+        values = self.gather(float(value))
+        mean = float(sum(values) / len(values))
+        return mean if self.elastic is None else self.elastic.mean(mean)
 
     def naming(self) -> AbstractContextManager[None]:
         """Return a context that turns errors of torch.distributed into a PeerLost that names the worker."""

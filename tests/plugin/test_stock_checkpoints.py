@@ -1,5 +1,8 @@
 """Checkpoints between stock Accelerate and the plugin."""
 
+import logging
+from unittest.mock import patch
+
 import pytest
 import torch
 
@@ -40,3 +43,32 @@ def test_the_plugin_loads_stock_checkpoints_and_the_other_way_is_refused(tmp_pat
     _refuse_plugin_checkpoint([], str(tmp_path / "stock"))
     with pytest.raises(CheckpointError, match="--topology allreduce --averaging int4"):
         _refuse_plugin_checkpoint([], str(tmp_path / "ours"))
+
+
+def _numbered(rank, folder):
+    def prepared(seed, make=torch.optim.Adam):
+        accelerator = loops.accelerator()
+        accelerator.project_configuration.set_directories(folder)
+        accelerator.project_configuration.automatic_checkpoint_naming = True
+        plugin = None if seed == 1 else DecentralizedPlugin("ring").attach(accelerator)
+        torch.manual_seed(seed)
+        model = torch.nn.Linear(4, 1)
+        return accelerator, plugin, accelerator.prepare(model, make(model.parameters()))[0]
+
+    for number in (0, 1):
+        accelerator, _, saved = prepared(number)
+        accelerator.project_configuration.iteration = number
+        accelerator.save_state()
+    accelerator, plugin, model = prepared(2)
+    accelerator.load_state()
+    torch.testing.assert_close(list(model.parameters()), list(saved.parameters()))
+    with patch.object(logging.getLogger("hf_decentral.checkpoint.progress"), "warning") as warning:
+        assert list(plugin.steps(2)) == [0, 1]
+    assert "holds no step" in warning.call_args.args[0]
+    accelerator, *_ = prepared(3, lambda params: torch.optim.Adam([{"params": p} for p in params]))
+    with pytest.raises(CheckpointError, match="not all of it fits"):
+        accelerator.load_state()
+
+
+def test_the_newest_numbered_checkpoint_may_be_a_stock_one(tmp_path):
+    run(1, _numbered, str(tmp_path))
