@@ -27,7 +27,7 @@ from hf_decentral.errors import LaunchError, LeftBehind, ParameterError, PeerLos
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "3"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "4"  # raise it when messages between hosts change, the quantized ones included
 
 
 class ElasticHandler(SyncHandler):
@@ -64,16 +64,17 @@ class ElasticHandler(SyncHandler):
         """Whether this is the live host with the lowest slot."""
         return self.slots[:1] == [self.elastic.slot]
 
-    def join(self, step: int, objects: Mapping[str, Any], run: Mapping[str, object]) -> int:
+    def join(self, step: int, objects: Mapping[str, Any], run: Mapping[str, object], saved: int = 0) -> int:
         """Wait for the other hosts, take over their state, and return the step to continue from.
 
         Args:
             step: the steps that this host's state has behind it.
             objects: state beside models and optimizers, by name.
             run: what else must be equal on all hosts, by subject.
+            saved: the step of results on this host's disk; a run at an earlier step is refused.
         """
         state = self._state = self._state or self._open(objects, run)
-        step, self.started_run = self._lead(lambda: self._membership.join(step))
+        step, self.started_run = self._lead(lambda: self._membership.join(step, saved))
         for _ in range(self._host.lead(lambda: len(state.received))):
             if self._host.leads:
                 self._host.share(state.received.pop(0))
@@ -165,7 +166,9 @@ class ElasticHandler(SyncHandler):
         return super().backward(syncs)
 
     def mean(self, value: float) -> float:
-        """Return the mean of a number over the live hosts, bitwise equal on all. Collective."""
+        """Return the mean over the live hosts' first processes, bitwise equal on all. Collective."""
+        if not self.joined:
+            return value
 
         def attempt() -> float:
             group, own = self._membership.group, torch.tensor([value], dtype=torch.float64, device="cpu")

@@ -68,9 +68,9 @@ class Membership:
         """Bytes sent to other hosts, in all groups."""
         return self._sent_before + sum(self.group.sent_bytes)
 
-    def join(self, step: int) -> tuple[int, bool]:
+    def join(self, step: int, saved: int = 0) -> tuple[int, bool]:
         """Enter with the state of ``step``; return the step to continue from, and whether the run is new."""
-        self.status.step, self._waiting_since = step, time.monotonic()
+        self.status.step, self.status.saved, self._waiting_since = step, saved, time.monotonic()
         self.regroup(between_steps=True)
         return self.status.step, self.status.committed[1] == 0
 
@@ -153,7 +153,7 @@ class Membership:
         Raises:
             LeftBehind: the others have continued without this host.
             PeerLost: no majority in time, or live hosts that cannot exchange.
-            MismatchError, LaunchError: this host is refused.
+            MismatchError, LaunchError, CheckpointError: this host is refused.
         """
         began, paused_at, self._adopted = time.monotonic(), self._waiting_since, []
         while True:

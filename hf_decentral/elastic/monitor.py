@@ -103,8 +103,9 @@ class Monitor:
         elif me.committed and not quorum.is_current(me, hosts):
             self._answer(None)
         elif (roster := quorum.next_roster(hosts)) and me in roster.members:
-            self.status.group, self.hosts = roster.name, []  # later quorums show who uses the new group
-            self._answer(roster)
+            if not (refusal := quorum.refuse_start(roster)):
+                self.status.group, self.hosts = roster.name, []  # later quorums show who uses the new group
+            self._answer(refusal or roster)
 
     def _answer(self, answer: Roster | DecentralizedError | None) -> None:
         self.status.request = ""

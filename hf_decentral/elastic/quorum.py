@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from hf_decentral.errors import DecentralizedError, LaunchError, MismatchError
+from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError, MismatchError
 
 Commit = list[Any]
 """Identifies a collective as ``[step, serial number, group]``; later ones compare greater. Empty: none."""
@@ -31,6 +31,7 @@ class Status:
     between_steps: bool = False  # so that it can send its state
     overdue: bool = False  # it has waited for others beyond the deadline
     stalled: bool = False  # it has neither stepped nor waited within the deadline
+    saved: int = 0  # the step of results on its disk, which a run at an earlier step would replace
 
 
 @dataclass(frozen=True)
@@ -78,6 +79,8 @@ def admit(hosts: Sequence[Status]) -> tuple[list[Status], dict[str, Decentralize
     for host in ranked:
         if host.run != ranked[0].run:
             refused[host.name] = _mismatch(host, ranked[0])
+        elif _goes_back(host, ranked[0]):
+            refused[host.name] = _replaces(host, f"the live run is at step {ranked[0].step}")
         elif admitted.setdefault(host.slot, host) is not host:
             refused[host.name] = LaunchError(
                 f"slot {host.slot} is taken by the host at {admitted[host.slot].store}",
@@ -93,6 +96,28 @@ def _mismatch(host: Status, reference: Status) -> MismatchError:
         f"slot {host.slot} differs from the run in {subject}: {host.run.get(subject)}",
         f"expected {reference.run.get(subject)}, as on slot {reference.slot}",
         "start every host with the same code, model, data and settings, and give each run its own lighthouse",
+    )
+
+
+def _goes_back(host: Status, live: Status) -> bool:
+    """Return whether a newcomer has not loaded a checkpoint that is ahead of the live run."""
+    reach = live.step + live.slots  # gossiping hosts may be that many steps apart
+    return bool(live.committed) and not host.committed and host.saved > max(host.step, reach)
+
+
+def refuse_start(roster: Roster) -> CheckpointError | None:
+    """Return the error of all members if a new run would replace the results of any."""
+    ahead = max(roster.members, key=lambda host: host.saved)
+    if roster.committed or ahead.saved <= roster.step:
+        return None
+    return _replaces(ahead, f"the run would start at step {roster.step}")
+
+
+def _replaces(host: Status, position: str) -> CheckpointError:
+    return CheckpointError(
+        f"{position}, but slot {host.slot} has a later checkpoint or a model in its output_dir",
+        "a restart does not replace them",
+        "continue with resume_from_checkpoint=True, give another output_dir, or delete them",
     )
 
 

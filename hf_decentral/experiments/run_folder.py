@@ -80,6 +80,12 @@ class RunFolder:
                 "a new run begins in a folder without checkpoints",
                 "go on from them with --resume, or give another --output_dir, or delete them",
             )
+        if not complete and any(_has_checkpoint(str(slot)) for slot in self.output.glob("slot-*")):
+            raise CheckpointError(
+                f"{str(self.output)!r} holds checkpoints of a run with a lighthouse",
+                "a run without one does not replace its results",
+                "continue with --lighthouse, or with --resume and a slot-K folder in it as --output_dir",
+            )
         if resume and not complete:
             broken = ", ".join(sorted(path.name for path in self._folder.glob("step_*")))
             raise CheckpointError(

@@ -95,9 +95,7 @@ class DecentralizedArguments:
     )
 
     def __post_init__(self) -> None:
-        algorithm = settings.resolve(_given(self)).algorithm  # type: ignore[arg-type]
-        if algorithm and _name(self.optim) == str(TrainingArguments.default_optim):
-            self.optim = _optimizer_of(algorithm, self)
+        adopt_optimizer(self)
         name = checked(self.optim)
         settle(self)  # type: ignore[arg-type]  # settings that do not go together end here already
         if not getattr(self, "use_cpu", False):
@@ -137,8 +135,11 @@ def _name(optim: Any) -> str:
     return str(getattr(optim, "value", optim))  # transformers may hold a member of its enumeration
 
 
-def _optimizer_of(algorithm: str, args: Any) -> str:
-    """Return an algorithm's optimizer, and name it: a default that was spelled out cannot be recognized."""
+def adopt_optimizer(args: Any) -> None:
+    """Replace the default optimizer by an algorithm's, and say so: the default may have been spelled out."""
+    algorithm = settings.resolve(_given(args)).algorithm
+    if not algorithm or _name(args.optim) != str(TrainingArguments.default_optim):
+        return
     name = algorithms.build(algorithm).optimizer
     message = f"algorithm={algorithm} trains with --optim {name}; any name but {args.optim} overrides that."
     adam = ("adam_beta1", "adam_beta2", "adam_epsilon")
@@ -146,7 +147,7 @@ def _optimizer_of(algorithm: str, args: Any) -> str:
     if changed and "betas" not in table.settings_of(name):
         message += f" It ignores --{', --'.join(changed)}; the algorithm's own are arguments of --averaging."
     launch.warn_once(message)
-    return name
+    args.optim = name
 
 
 def checked(optim: Any) -> str:

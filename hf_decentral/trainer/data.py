@@ -174,3 +174,14 @@ def fairly_split(data: Any, workers: int) -> Any:
     """The same data, of which Accelerate will give every worker as many shards, or as many rows."""
     uneven = isinstance(data, IterableDataset) and getattr(data, "n_shards", workers) % workers
     return ByRow(data) if uneven else data
+
+
+def warn_if_epochs_changed(state: Any, per_epoch: int) -> None:
+    """Warn if a run that is counted in epochs resumes with another number of steps in each."""
+    step, epoch = state.global_step, state.epoch or 0
+    if state.is_local_process_zero and abs(epoch * per_epoch - step) > 1:
+        logger.warning(
+            "The checkpoint reached epoch %.2f in %d steps, but an epoch now has %d steps. The run continues "
+            "as if at epoch %.2f, with %d steps left. To keep its length, set --max_steps.",
+            epoch, step, per_epoch, step / per_epoch, max(0, state.max_steps - step),
+        )  # fmt: skip

@@ -11,13 +11,12 @@ from typing import Any
 from transformers.trainer import TRAINING_ARGS_NAME
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
-from hf_decentral.checkpoint.folder import is_complete
 from hf_decentral.elastic.configs import digest
 from hf_decentral.elastic.data import describe_rows, shard
 from hf_decentral.elastic.handler import ElasticHandler
-from hf_decentral.errors import CheckpointError, LeftBehind
+from hf_decentral.errors import LeftBehind
 from hf_decentral.plugin.elastic import unsupported
-from hf_decentral.trainer.saving import checkpoints
+from hf_decentral.trainer.saving import complete
 
 logger = logging.getLogger(__name__)
 Method = Callable[..., Any]
@@ -42,12 +41,12 @@ _trained_in: set[str] = set()  # folders whose earlier results are this process'
 class _SharedMetric(TrainerCallback):
     """Hosts evaluate apart, but early stopping and plateau schedules must decide alike on all."""
 
-    def __init__(self, handler: ElasticHandler) -> None:
-        self._handler = handler
+    def __init__(self, handler: ElasticHandler, all_evaluate: Callable[[], bool]) -> None:
+        self._handler, self._all_evaluate = handler, all_evaluate
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
         name = f"eval_{str(args.metric_for_best_model).removeprefix('eval_')}"
-        if self._handler.joined and name in metrics:
+        if self._handler.joined and name in metrics and self._all_evaluate():
             metrics[name] = self._handler.mean(float(metrics[name]))
 
 
@@ -62,8 +61,9 @@ class ElasticTraining:
         self._output = trainer.args.output_dir
         self._own = str(Path(self._output, f"slot-{handler.elastic.slot}"))
         self._resume: Any = None
+        self._saved = 0
         self._rows: dict[str, str] = {}
-        trainer.callback_handler.callbacks.insert(0, _SharedMetric(handler))
+        trainer.callback_handler.callbacks.insert(0, _SharedMetric(handler, self._all_evaluate))
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
@@ -73,10 +73,11 @@ class ElasticTraining:
         trainer, handler = self._trainer, self._handler
         if trial is not None:
             raise unsupported("a hyperparameter search", "all hosts train one model")
-        self._resume = resume_from_checkpoint
+        self._resume, self._saved = resume_from_checkpoint, self._saved_step()
         if resume_from_checkpoint in (True, "True", "true", "auto"):
             # A restarted host may have none, and the run may have begun without a lighthouse.
-            resume_from_checkpoint = _newest_checkpoint(self._output, self._own)
+            found = complete(Path(self._output), Path(self._own))
+            resume_from_checkpoint = str(found[max(found)]) if found else None
         whole = trainer.train_dataset
         trainer.train_dataset = shard(whole, handler.elastic.slot, handler.elastic.slots)
         trainer.args.output_dir = self._own
@@ -134,9 +135,10 @@ class ElasticTraining:
         if hasattr(tokenizer, "get_vocab"):
             run["the tokenizer"] = f"vocabulary {digest(tokenizer.get_vocab())}"
         counted = trainer._globalstep_last_logged
-        step = self._handler.join(state.global_step, objects, run | self._rows)
-        if self._handler.started_run and self._own not in _trained_in:
-            self._check_start(step)
+        step = self._handler.join(state.global_step, objects, run | self._rows, self._saved)
+        if self._handler.started_run and step == 0 and self._resume:
+            logger.warning("No host has a checkpoint to resume from. Starting at step 0.")
+        self._saved = 0
         self._handler.save = partial(trainer._save_last, trainer.model, None)
         _trained_in.add(self._own)
         # Logged losses are means over the steps that this host took.
@@ -144,18 +146,16 @@ class ElasticTraining:
         trainer._globalstep_last_logged = step
         trainer._tr_loss.zero_()
 
-    def _check_start(self, step: int) -> None:
-        """Launchers restart hosts, and a script that looks for checkpoints in output_dir misses these."""
+    def _saved_step(self) -> int:
+        """Return the last step that an earlier launch saved in this slot; 1 for a model without checkpoints.
+
+        Launchers restart hosts, and a script that looks for checkpoints in output_dir misses these.
+        """
         own = Path(self._own)
-        later = any(saved > step and is_complete(path) for saved, path in checkpoints(own).items())
-        if later or (step == 0 and (own / TRAINING_ARGS_NAME).exists()):
-            raise CheckpointError(
-                f"the run would start at step {step}, but {self._own!r} holds a later checkpoint or a model",
-                "a restart does not replace them",
-                "continue with resume_from_checkpoint=True, give another output_dir, or delete them",
-            )
-        if step == 0 and self._resume:
-            logger.warning("No host has a checkpoint to resume from. Starting at step 0.")
+        if self._own in _trained_in or not own.is_dir():
+            return 0
+        has_model = any(Path(folder, TRAINING_ARGS_NAME).exists() for folder in (own, self._output))
+        return max(complete(own), default=int(has_model))
 
     def _get_batch_samples(self, get: Method, *args: Any, **kwargs: Any) -> Any:
         self._handler.begin_step(self._trainer.state.global_step)
@@ -209,9 +209,3 @@ class ElasticTraining:
         vars(self._trainer.state).update({name: state[name] for name in _PROGRESS})
         for name, callback in self._callbacks().items():
             vars(callback).update(state["callbacks"].get(name, {}))
-
-
-def _newest_checkpoint(*folders: str) -> str | None:
-    """Return the complete checkpoint with the highest step; of equal ones, that of the last folder."""
-    found = {k: path for f in folders for k, path in checkpoints(Path(f)).items() if is_complete(path)}
-    return str(found[max(found)]) if found else None

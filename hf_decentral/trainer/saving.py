@@ -41,7 +41,7 @@ from hf_decentral.checkpoint.folder import (
     read_manifest,
 )
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 logger = logging.getLogger(__name__)
@@ -133,6 +133,11 @@ def checkpoints(output: Path) -> dict[int, Path]:
     return numbered(output, "checkpoint-")
 
 
+def complete(*outputs: Path) -> dict[int, Path]:
+    """Return the complete checkpoints by step; of equal steps, that of the last folder."""
+    return {k: path for output in outputs for k, path in checkpoints(output).items() if is_complete(path)}
+
+
 def rotate(output: str, limit: int | None, best: str | None) -> None:
     """Delete the oldest checkpoints, as the Trainer does, but never the last one with finite weights."""
     if limit is not None and limit > 0:
@@ -167,15 +172,29 @@ def choose(plugin: DecentralizedPlugin, output: str, wanted: str | bool) -> str:
 
 def resolve(plugin: DecentralizedPlugin, output: str, wanted: Any, stock: bool) -> str | None:
     """Return the folder that ``resume_from_checkpoint`` means; None starts a new run. Collective."""
-    if wanted == "auto" and not Path(wanted).is_dir():
-        wanted = any(plugin.gather(any(map(is_complete, checkpoints(Path(output)).values()))))
-    elif wanted in ("True", "true"):  # scripts pass the flag's text
-        wanted = True
+    auto = wanted == "auto" and not Path(wanted).is_dir()
+    if auto or wanted in (True, "True", "true"):  # scripts pass the flag's text
+        _check_slots(plugin, Path(output))
+        wanted = not auto or any(plugin.gather(bool(complete(Path(output)))))
     if not wanted:
         return None
     if stock and wanted is not True and not any(plugin.gather(Path(wanted, JIT_MARKER).exists())):
         return str(wanted)
     return str(_last(plugin, Path(output))) if stock and wanted is True else choose(plugin, output, wanted)
+
+
+def _check_slots(plugin: DecentralizedPlugin, output: Path) -> None:
+    """Refuse to resume from before the last checkpoint of a run with a lighthouse. Collective."""
+    found = complete(*sorted(output.glob("slot-*")), output)
+    step = max(found, default=0)
+    own = (step, found[step].parent == output, str(found[step])) if found else (0, True, "")
+    _, ordinary, newest = max(map(tuple, plugin.gather(own)))
+    if not ordinary:
+        raise CheckpointError(
+            f"the newest checkpoint, {newest!r}, is of a run with a lighthouse",
+            f"without one, a run resumes from the checkpoints directly in {str(output)!r}",
+            "continue with --lighthouse, or give the path of a checkpoint as resume_from_checkpoint",
+        )
 
 
 def _last(plugin: DecentralizedPlugin, output: Path) -> Path:
@@ -219,6 +238,19 @@ def load(plugin: DecentralizedPlugin, folder: Path, scheduler: Any) -> None:
     topology = read_manifest(folder)["topology"]
     if topology != plugin.topology and accelerator.is_main_process:
         logger.warning("%s was on %s, this run is on %s", folder, topology, plugin.topology)
+
+
+@contextmanager
+def same_optimizer(optimizer: Any, algorithm: str | None, folder: str) -> Iterator[None]:
+    """Refuse the state of another optimizer than an algorithm's; torch would fail at the next step."""
+    needed = optimizer.defaults.keys() & optimizer.param_groups[0].keys() if algorithm else set()
+    yield
+    if needed and (missing := needed - optimizer.param_groups[0].keys()):
+        raise CheckpointError(
+            f"{folder} holds the state of another optimizer, without {', '.join(sorted(missing))}",
+            f"expected that of this run with algorithm={algorithm}",
+            "name the optimizer that wrote it, such as --optim adamw_torch",
+        )
 
 
 def _check_shapes(plugin: DecentralizedPlugin, state: State) -> None:

@@ -88,6 +88,7 @@ class Decentralized(Preemptible):
     def create_accelerator_and_postprocess(self) -> None:
         """As stock, with the plugin attached."""
         super().create_accelerator_and_postprocess()
+        arguments.adopt_optimizer(self.args)  # stock arguments have not done so
         self.plugin = arguments.make_plugin(self.args).attach(self.accelerator)
         if self.plugin.handler.replicas_differ and self.args.n_gpu > 1:
             raise LaunchError(
@@ -147,13 +148,14 @@ class Decentralized(Preemptible):
         own: tuple[Any, ...] = super().set_initial_training_values(args, dataloader)
         return data.common_schedule(self._gather_for("the steps"), own)
 
-    @_unless_stock
     def _init_training_state(
         self, max_steps: int, per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
     ) -> tuple[int, int]:
         """As stock; where the data has no length, in the epoch in which the checkpoint was taken."""
         place = super()._init_training_state(max_steps, per_epoch, epochs, checkpoint, trial)
-        if epochs == sys.maxsize and place != (0, 0):
+        if self.args.max_steps <= 0:
+            data.warn_if_epochs_changed(self.state, per_epoch)
+        if not self._is_stock and epochs == sys.maxsize and place != (0, 0):
             place = data.place_in_stream(str(checkpoint), self.args.gradient_accumulation_steps, max_steps)
             self._common_end.trained = True
         return place
@@ -349,9 +351,14 @@ class Decentralized(Preemptible):
         else:
             super()._load_from_checkpoint(resume_from_checkpoint, model)
 
-    @_unless_stock
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
-        if checkpoint is None:
+        if checkpoint is not None:
+            with saving.same_optimizer(self.optimizer, self.plugin.settings.algorithm, checkpoint):
+                self._load_optimizer(checkpoint)
+
+    def _load_optimizer(self, checkpoint: str) -> None:
+        if self._is_stock:
+            super()._load_optimizer_and_scheduler(checkpoint)
             return
         if saving.has_replicas(self.plugin, Path(checkpoint)):
             saving.load(self.plugin, Path(checkpoint), self.lr_scheduler)

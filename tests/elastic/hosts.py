@@ -15,13 +15,14 @@ from tests import processes
 def _host(rank, function, args):
     store = dist.distributed_c10d._get_default_store()  # for the hosts to wait for each other
     store.set_timeout(timedelta(seconds=200))
+    heartbeat = 8 if dist.get_world_size() > 1 else 2  # a restart waits this long for its predecessor
     dist.barrier()
     dist.destroy_process_group()
     for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE"):
         del os.environ[name]
     with ExitStack() as stack:
         if rank == 0:
-            store.set("lighthouse", stack.enter_context(serve("127.0.0.1:0", heartbeat_timeout=8)))
+            store.set("lighthouse", stack.enter_context(serve("127.0.0.1:0", heartbeat_timeout=heartbeat)))
         os.environ.update(
             DECENTRAL_LIGHTHOUSE=store.get("lighthouse").decode(),
             DECENTRAL_SLOT=str(rank % 3),

@@ -19,7 +19,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, Traini
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError, MismatchError
-from hf_decentral.experiments.run_folder import slot_folder
+from hf_decentral.experiments.run_folder import RunFolder, slot_folder
 from hf_decentral.trainer import elastic
 from tests import processes
 from tests.elastic import hosts
@@ -63,6 +63,54 @@ def test_a_restarted_trainer_resumes_or_refuses(tmp_path):
     hosts.run(1, _again, str(tmp_path))
 
 
+def _without_files(rank, store, folder):
+    with pytest.raises(CheckpointError, match="would start at step 0, but slot 1"):
+        trainer(f"{folder}/{rank}", max_steps=4, slots=2).train()
+
+
+@pytest.mark.parametrize("result", ["slot-1/checkpoint-3/trainer_state.json", "training_args.bin"])
+def test_a_host_with_an_empty_disk_is_refused_with_the_others(tmp_path, result):
+    (tmp_path / "1/slot-1/checkpoint-3").mkdir(parents=True)
+    (tmp_path / "1" / result).write_text("{}")
+    hosts.run(2, _without_files, str(tmp_path))
+
+
+def _without_lighthouse(rank, folder):
+    trainer(folder, max_steps=2).train()
+    trainer(f"{folder}/slot-1", max_steps=4).train()
+    for resume in (True, "auto"):
+        with pytest.raises(CheckpointError, match="slot-1/checkpoint-4', is of a run with a lighthouse"):
+            trainer(folder, max_steps=6).train(resume)
+    for resume, steps in ((f"{folder}/slot-1/checkpoint-4", 6), (True, 8)):
+        (again := trainer(folder, max_steps=steps)).train(resume)
+        assert len(again.model.seen) == 2
+    Path(folder, "slot-1/checkpoints").mkdir()
+    Path(folder, "slot-1/checkpoint-4").rename(Path(folder, "slot-1/checkpoints/step_00000004"))
+    with pytest.raises(CheckpointError, match="of a run with a lighthouse"):
+        RunFolder(again.plugin, folder, {}, resume=False)
+
+
+def test_a_run_without_a_lighthouse_does_not_pass_over_the_slots(tmp_path):
+    processes.run(1, _without_lighthouse, str(tmp_path))
+
+
+def _shorter_epochs(rank, folder):
+    trainer(folder, num_train_epochs=1, save_steps=10).train()
+    warnings = []
+    for rows in (DATA, DATA[:5]):
+        again = trainer(folder, num_train_epochs=2, save_strategy="no")
+        again.train_dataset = rows
+        with patch.object(logging.getLogger("hf_decentral.trainer.data"), "warning") as warning:
+            again.train(f"{folder}/checkpoint-10")
+        warnings.append([call.args[0] % call.args[1:] for call in warning.call_args_list])
+    return warnings
+
+
+def test_a_resumed_run_whose_epochs_are_shorter_says_what_is_left(tmp_path):
+    ((same, (shorter,)),) = processes.run(1, _shorter_epochs, str(tmp_path))
+    assert not same and "as if at epoch 2.00, with 0 steps left" in shorter
+
+
 def test_a_script_does_not_replace_the_run_that_had_no_lighthouse(tmp_path):
     assert slot_folder(str(tmp_path), 1) == str(tmp_path / "slot-1")
     (checkpoint := tmp_path / "checkpoints/step_00000005").mkdir(parents=True)
@@ -89,6 +137,27 @@ def test_schedules_and_early_stopping_follow_the_mean_of_the_hosts_metrics(tmp_p
     (first, own), (second, other) = hosts.run(2, _plateau, str(tmp_path))
     assert first == second and own != other
     assert first[1] == min((a + b) / 2 for a, b in zip(own, other, strict=True))
+
+
+class EvaluateOnce(TrainerCallback):
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_evaluate |= state.global_step == 1
+
+
+def _extra(rank, store, folder):
+    own = trainer(
+        folder, [] if rank else [EvaluateOnce()], DATA, max_steps=3, slots=2, comm_timeout=20,
+        eval_strategy="steps", eval_steps=2, save_strategy="no", metric_for_best_model="loss",
+    )  # fmt: skip
+    own.train()
+    store.set(f"{rank} ended", "")
+    store.wait(["0 ended", "1 ended"])
+    return [line["step"] for line in own.state.log_history if "eval_loss" in line][:2]
+
+
+def test_one_host_may_evaluate_outside_the_schedule(tmp_path):
+    first, second = hosts.run(2, _extra, str(tmp_path))
+    assert first == [1, 2] and second[0] == 2
 
 
 def _early(rank, store, folder, topology):
@@ -149,6 +218,8 @@ def _rates(rank, store):
             take_step(plugin, model, optimizer, batches)
             optimizer.param_groups[0]["lr"] /= 1 + rank
             counts.append(warning.call_count)
+            assert plugin.mean(10 * rank) == 5
+    assert plugin.mean(rank) == rank
     return counts
 
 
@@ -199,6 +270,14 @@ def _two_loaders(rank):
     plugin = DecentralizedPlugin("allreduce").attach(accelerator := loops.accelerator())
     seeded = (DataLoader(range(8), 8, True, generator=torch.Generator().manual_seed(k)) for k in (1, 2))
     return [next(plugin.batches(accelerator.prepare(loader), 1))[1][0].tolist() for loader in seeded]
+
+
+def _mean(rank):
+    return DecentralizedPlugin("ring").attach(loops.accelerator()).mean(10 * rank)
+
+
+def test_a_mean_includes_every_process():
+    assert processes.run(2, _mean) == [5, 5]
 
 
 def test_each_loader_keeps_its_own_seed():

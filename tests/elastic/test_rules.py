@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import torch
 from accelerate.data_loader import prepare_data_loader
-from peft import LoraConfig, get_peft_model
+from peft import LoraConfig, PromptEncoderConfig, get_peft_model
 from torch import nn
 from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel
@@ -58,6 +58,20 @@ def test_members_and_joiners_of_the_next_group(case):
     hosts, expected = GROUPS[case]
     roster = quorum.next_roster(hosts)
     assert expected == (roster and ([h.slot for h in roster.members], [h.slot for h in roster.joiners]))
+
+
+def test_one_hosts_results_keep_all_from_starting_before_them():
+    def refusal(step):
+        return quorum.refuse_start(quorum.next_roster([fresh(0), fresh(1, step=step), fresh(2, saved=30)]))
+
+    assert "start at step 20, but slot 2" in str(refusal(20))
+    assert refusal(30) is None
+
+
+@pytest.mark.parametrize(("loaded", "saved", "refused"), [(0, 30, True), (30, 30, False), (0, 6, False)])
+def test_a_newcomer_does_not_drop_a_checkpoint_that_is_ahead_of_the_run(loaded, saved, refused):
+    hosts = [host(0, NEW, step=5), host(1, NEW, step=5), fresh(2, step=loaded, saved=saved)]
+    assert list(quorum.admit(hosts)[1]) == ["host 2"] * refused
 
 
 def test_foreign_statuses_are_ignored():
@@ -159,3 +173,12 @@ def test_hosts_compare_what_configurations_say_but_not_where_they_came_from(tmp_
 
     assert described(folder=tmp_path) == described()
     assert described(4, 64) - described() == {("the model's n_head", "4"), ("the model's lora_alpha", "64")}
+
+
+def test_prompt_learning_and_a_models_own_peft_config_are_described():
+    model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_embd=8, n_head=1, vocab_size=16))
+    prompt = PromptEncoderConfig(task_type="CAUSAL_LM", num_virtual_tokens=2, encoder_dropout=0.5)
+    assert describe_configs(get_peft_model(model, prompt))["the model's encoder_dropout"] == "0.5"
+    wrapper = nn.Module()
+    wrapper.peft_config = LoraConfig(lora_alpha=3)
+    assert describe_configs(wrapper)["the model's lora_alpha"] == "3"

@@ -13,7 +13,7 @@ import yaml
 from transformers import HfArgumentParser, TrainingArguments
 from transformers.training_args import OptimizerNames
 
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.trainer import (
     DecentralizedSeq2SeqTrainingArguments,
@@ -172,3 +172,18 @@ def test_an_algorithm_from_the_environment_brings_its_optimizer_and_says_so(tmp_
     assert DecentralizedTrainingArguments(**settings(tmp_path, adam_beta1=0.5)).optim == "sgd"
     assert "trains with --optim sgd" in caplog.text and "ignores --adam_beta1;" in caplog.text
     assert DecentralizedTrainingArguments(**settings(tmp_path, optim="adamw_torch")).optim == "adamw_torch"
+
+
+def test_stock_arguments_take_that_optimizer_and_refuse_the_state_of_another(tmp_path, monkeypatch):
+    monkeypatch.setenv("DECENTRAL_ALGORITHM", "dpsgd")
+
+    def trainer(steps, **more):
+        args = TrainingArguments(**settings(tmp_path, max_steps=steps, save_strategy="steps", **more))
+        rows = [{"input_ids": [1, 2], "labels": [1, 2]}] * 8
+        return DecentralizedTrainer(model(), args, train_dataset=rows)
+
+    trainer(1, optim="adamw_torch").train()
+    assert isinstance(trainer(2).create_optimizer(), torch.optim.SGD)
+    with pytest.raises(CheckpointError, match="--optim adamw_torch"):
+        trainer(2).train(True)
+    assert trainer(2, optim="adamw_torch").train(True).global_step == 2
