@@ -28,6 +28,16 @@ _LAST_LINES = 40
 _ENDS_WITH_PARENT = 1  # PR_SET_PDEATHSIG of linux/prctl.h
 
 
+def reserve_port() -> int:
+    """Return a free loopback port that no other socket is assigned while the workers import torch.
+
+    A closed connection leaves it in TIME_WAIT for a minute. Torch's store binds it with SO_REUSEADDR.
+    """
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        server.accept()[0].close()
+        return int(server.getsockname()[1])
+
+
 class Loopback:
     """Hosts in name only: processes of this machine that talk over loopback."""
 
@@ -36,11 +46,8 @@ class Loopback:
 
     @property
     def rendezvous(self) -> dict[str, str]:
-        """The variables by which workers find each other; the port is free now."""
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = str(probe.getsockname()[1])
-        return {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "GLOO_SOCKET_IFNAME": "lo"}
+        """The variables by which workers find each other."""
+        return {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port()), "GLOO_SOCKET_IFNAME": "lo"}
 
     def inside(self, host: int, command: Sequence[str]) -> list[str]:
         """The command as it is."""

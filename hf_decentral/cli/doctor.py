@@ -21,6 +21,7 @@ import typer
 from rich.markup import escape
 from rich.table import Table
 
+from hf_decentral.bench.launch import reserve_port
 from hf_decentral.cli.app import console, flag
 from hf_decentral.errors import DecentralizedError
 from hf_decentral.files import write_json
@@ -224,10 +225,8 @@ def exchange(environment: Mapping[str, str]) -> Iterator[Check]:
 
 def _verify(environment: Mapping[str, str], count: int) -> tuple[bool, str]:
     """Run ``bench.verify`` on some workers; return whether it passed, and its report or first error."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
     shared = {name: value for name, value in environment.items() if not name.startswith("TORCHELASTIC_")}
-    shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
     shared |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(count))
     command = [sys.executable, "-m", "hf_decentral.bench.verify"]
     with ExitStack() as stack:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+import torch.distributed as dist
 
 from hf_decentral.bench import launch
 from hf_decentral.errors import LaunchError
@@ -146,3 +148,10 @@ def started(folder: Path) -> subprocess.Popen[bytes]:
     )
     until(lambda: len(workers(folder)) == 2)
     return driver
+
+
+def test_a_reserved_port_is_taken_for_all_but_the_store():
+    port = launch.reserve_port()
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind(("127.0.0.1", port))
+    assert dist.TCPStore("127.0.0.1", port, is_master=True).port == port

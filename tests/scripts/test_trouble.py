@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 import subprocess
 import time
 from pathlib import Path
@@ -13,6 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from hf_decentral.bench.launch import reserve_port
 from tests.scripts.launches import accelerate, finish, refused, start, workers_of
 from tests.warm import PYTHON
 
@@ -70,9 +70,7 @@ def test_too_little_text_for_all_workers_ends_all_of_them(tmp_path: Path) -> Non
 
 
 def free_port() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return str(probe.getsockname()[1])
+    return str(reserve_port())
 
 
 def test_a_killed_worker_is_named_by_the_others(tmp_path: Path) -> None:
