@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import fmean
 from typing import Any
 
 from hf_decentral.experiments.results import Finished, Method, as_methods
@@ -79,7 +80,21 @@ def _outcome(method: Method, baseline: Method) -> str:
         return f"ends {'at' if loss == target else gap} {name}'s loss"
     if reached := len(method.values(TIME_TO_LOSS)):
         return f"reaches {name}'s loss with {reached} of {len(method.runs)} seeds: on average it ends {gap}"
-    return f"does not reach {name}'s loss: it ends {gap}"
+    return f"does not reach {name}'s loss: it ends {gap}{_at_own_loss(method, baseline)}"
+
+
+def _at_own_loss(method: Method, baseline: Method) -> str:
+    """Compare the times to a method's last loss: one that misses the target narrowly may still be faster."""
+    seconds = []
+    for pair in zip(method.runs, baseline.runs, strict=False):
+        if (loss := target_loss(pair[0])) is None:
+            return ""
+        seconds += [time_to_loss(*run.points("seconds", "val_loss"), loss) for run in pair]
+    known = [value for value in seconds if value is not None]
+    if len(known) < len(seconds):
+        return ""
+    own, other = (_duration(fmean(known[first::2])) for first in (0, 1))
+    return f". It needs {own} for that loss, and {baseline.label} {other}"
 
 
 def mismatches(baseline: Finished, run: Finished) -> list[str]:

@@ -121,7 +121,7 @@ def test_the_verdict_says_who_was_sooner():
     assert report.verdict(runs) == [
         "soon reaches base's loss in 15 s instead of 30 s",
         "late reaches base's loss in 40 s and base itself in 30 s",
-        "never does not reach base's loss: it ends 5.0 % above",
+        "never does not reach base's loss: it ends 5.0 % above. It needs 30 s for that loss, and base 28 s",
     ]
     assert report.verdict(runs[:1]) == []
 
