@@ -23,7 +23,7 @@ def describe_configs(model: nn.Module) -> dict[str, str]:
     """Return the fields of the transformers and PEFT configurations in a model, by subject."""
     configs: dict[int, Any] = {}
     for module in model.modules():
-        own: dict[str, Any] = vars(module)
+        own = vars(module)
         for name in ("config", "peft_config", "_peft_config"):  # the last: prompt learning
             held = own.get(name, {})
             by_adapter = isinstance(held, Mapping) and not hasattr(held, "to_dict")

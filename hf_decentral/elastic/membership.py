@@ -68,7 +68,7 @@ class Membership:
         """Bytes sent to other hosts, in all groups."""
         return self._sent_before + sum(self.group.sent_bytes)
 
-    def join(self, step: int, saved: int = 0) -> tuple[int, bool]:
+    def join(self, step: int, saved: int) -> tuple[int, bool]:
         """Enter with the state of ``step``; return the step to continue from, and whether the run is new."""
         self.status.step, self.status.saved, self._waiting_since = step, saved, time.monotonic()
         self.regroup(between_steps=True)

@@ -85,16 +85,18 @@ def _outcome(method: Method, baseline: Method) -> str:
 
 def _at_own_loss(method: Method, baseline: Method) -> str:
     """Compare the times to a method's last loss: one that misses the target narrowly may still be faster."""
-    seconds = []
-    for pair in zip(method.runs, baseline.runs, strict=False):
-        if (loss := target_loss(pair[0])) is None:
+    own, others = [], []
+    for run, base in zip(method.runs, baseline.runs, strict=False):
+        if (loss := target_loss(run)) is None:
             return ""
-        seconds += [time_to_loss(*run.points("seconds", "val_loss"), loss) for run in pair]
-    known = [value for value in seconds if value is not None]
-    if len(known) < len(seconds):
-        return ""
-    own, other = (_duration(fmean(known[first::2])) for first in (0, 1))
-    return f". It needs {own} for that loss, and {baseline.label} {other}"
+        seconds = time_to_loss(*run.points("seconds", "val_loss"), loss)
+        base_seconds = time_to_loss(*base.points("seconds", "val_loss"), loss)
+        if seconds is None or base_seconds is None:
+            return ""
+        own.append(seconds)
+        others.append(base_seconds)
+    needs, base_needs = _duration(fmean(own)), _duration(fmean(others))
+    return f". It needs {needs} for that loss, and {baseline.label} {base_needs}"
 
 
 def mismatches(baseline: Finished, run: Finished) -> list[str]:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
@@ -461,8 +462,7 @@ class DecentralizedPlugin:
 
         With a lighthouse it includes the other live hosts only inside :meth:`steps`.
         """
-        values = self.gather(float(value))
-        mean = float(sum(values) / len(values))
+        mean = fmean(self.gather(float(value)))
         return mean if self.elastic is None else self.elastic.mean(mean)
 
     def naming(self) -> AbstractContextManager[None]:

@@ -174,8 +174,7 @@ def resolve(plugin: DecentralizedPlugin, output: str, wanted: Any, stock: bool) 
     """Return the folder that ``resume_from_checkpoint`` means; None starts a new run. Collective."""
     auto = wanted == "auto" and not Path(wanted).is_dir()
     if auto or wanted in (True, "True", "true"):  # scripts pass the flag's text
-        _check_slots(plugin, Path(output))
-        wanted = not auto or any(plugin.gather(bool(complete(Path(output)))))
+        wanted = _can_resume(plugin, Path(output)) or not auto
     if not wanted:
         return None
     if stock and wanted is not True and not any(plugin.gather(Path(wanted, JIT_MARKER).exists())):
@@ -183,8 +182,8 @@ def resolve(plugin: DecentralizedPlugin, output: str, wanted: Any, stock: bool) 
     return str(_last(plugin, Path(output))) if stock and wanted is True else choose(plugin, output, wanted)
 
 
-def _check_slots(plugin: DecentralizedPlugin, output: Path) -> None:
-    """Refuse to resume from before the last checkpoint of a run with a lighthouse. Collective."""
+def _can_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
+    """Return whether any worker has a checkpoint; refuse if the newest is a lighthouse run's. Collective."""
     found = complete(*sorted(output.glob("slot-*")), output)
     step = max(found, default=0)
     own = (step, found[step].parent == output, str(found[step])) if found else (0, True, "")
@@ -195,6 +194,7 @@ def _check_slots(plugin: DecentralizedPlugin, output: Path) -> None:
             f"without one, a run resumes from the checkpoints directly in {str(output)!r}",
             "continue with --lighthouse, or give the path of a checkpoint as resume_from_checkpoint",
         )
+    return bool(newest)
 
 
 def _last(plugin: DecentralizedPlugin, output: Path) -> Path:

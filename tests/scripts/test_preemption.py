@@ -6,10 +6,10 @@ import time
 
 import psutil
 
+from hf_decentral.bench.launch import reserve_port
 from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.experiments.results import steps_done
 from tests.scripts.launches import ROOT, finish, lines, start
-from tests.scripts.test_trouble import free_port
 from tests.warm import PYTHON
 
 
@@ -24,7 +24,7 @@ def start_host(name, port, output):
 
 
 def test_the_remaining_host_continues_from_the_step_of_the_signal(tmp_path):
-    output, port = tmp_path / "out", free_port()
+    output, port = tmp_path / "out", str(reserve_port())
     output.mkdir()
     (output / "summary.json").write_text("{}")  # of an earlier run
     hosts = stays, leaves = [start_host(name, port, output) for name in ("stays", "leaves")]

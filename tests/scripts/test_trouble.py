@@ -69,13 +69,9 @@ def test_too_little_text_for_all_workers_ends_all_of_them(tmp_path: Path) -> Non
     assert "one step of 2 workers takes 4" in output.replace("One", "one")
 
 
-def free_port() -> str:
-    return str(reserve_port())
-
-
 def test_a_killed_worker_is_named_by_the_others(tmp_path: Path) -> None:
     """Without a launcher that ends the others: each worker started on its own, as on separate hosts."""
-    world = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
+    world = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
     outputs = [tmp_path / f"worker{rank}" for rank in range(3)]
     processes = [
         start([PYTHON], output, ENDLESS, "--topology=complete", "--comm_timeout=30",

@@ -102,3 +102,9 @@ def test_a_run_with_another_delay_is_not_taken_from_the_folder(tmp_path, monkeyp
         same = simulate("quadratic", "local_sgd", workers=4, steps=10, period=4, delay=delay)
         assert distances[-1] == pytest.approx(same.points[-1].consensus_distance)
     assert distances[1] != distances[2]
+
+
+def test_a_negative_delay_is_refused(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(SettingsError, match="--delay=-1"):
+        CliRunner().invoke(build_app(), ["simulate", "--delay", "-1"], catch_exceptions=False)
