@@ -12,13 +12,14 @@ from torch.utils._pytree import tree_leaves
 from tests.fixtures.write_states import CASES, train
 from tests.processes import run
 
-RELEASE = Path(__file__).parent / "fixtures" / "released_c773a21"
+ARCHIVES = sorted(path for path in Path(__file__).parent.glob("fixtures/released_*/*") if path.stem in CASES)
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", CASES)
-def test_weights_optimizer_state_and_residuals_are_loaded(name, tmp_path):
-    shutil.unpack_archive(RELEASE / f"{name}.zip", tmp_path)
+@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.stem}")
+def test_weights_optimizer_state_and_residuals_are_loaded(archive, tmp_path):
+    name = archive.stem
+    shutil.unpack_archive(archive, tmp_path)
     states = run(CASES[name][0], train, name, str(tmp_path), True)
     for (loaded, later), saved in zip(states, torch.load(tmp_path / "expected.pt"), strict=True):
         # More than the biases have entries: the residuals of a matrix are at stake.
