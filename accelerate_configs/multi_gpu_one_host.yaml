@@ -12,8 +12,7 @@ rdzv_backend: static
 same_network: true
 use_cpu: false                # CPUs are used if there are fewer GPUs than processes; see --num_processes
 gpu_ids: all
-# These settings need hf_decentral: start an unmodified script with `-m hf_decentral.run SCRIPT`, or use the
-# package's plugin or Trainer in it. Otherwise they are ignored. They are under mpirun_config because Accelerate
-# has no section for other packages.
+# Where hf-decentral is installed, these settings apply to any script that is launched with this file. They are
+# under mpirun_config because Accelerate has no section for other packages.
 mpirun_config:
   decentral_topology: aer

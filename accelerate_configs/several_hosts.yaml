@@ -1,7 +1,7 @@
 # 2 machines with 4 GPUs each, joined by an ordinary network. Copy this file to both, set machine_rank to 0
-# and 1, main_process_ip to the address of machine 0, and give an --output_dir that both see.
-# Gradients travel between the machines in 4 bits. To average weights with neighbours instead, as in the paper, add
-# --topology aer --averaging plain to the script's arguments.
+# and 1, and main_process_ip to the address of machine 0. `hf-decentral launch` needs none of this.
+# Gradients travel between the machines in 4 bits. To average weights with neighbours instead, as in the paper,
+# set decentral_topology to aer, and remove decentral_averaging.
 compute_environment: LOCAL_MACHINE
 distributed_type: MULTI_GPU   # the launcher's name for "one process per worker"; CPUs and gloo work too
 num_machines: 2
@@ -16,9 +16,8 @@ rdzv_backend: static
 same_network: true
 use_cpu: false                # CPUs are used if there is no GPU
 gpu_ids: all
-# These settings need hf_decentral: start an unmodified script with `-m hf_decentral.run SCRIPT`, or use the
-# package's plugin or Trainer in it. Otherwise they are ignored. They are under mpirun_config because Accelerate
-# has no section for other packages.
+# Where hf-decentral is installed, these settings apply to any script that is launched with this file. They are
+# under mpirun_config because Accelerate has no section for other packages.
 mpirun_config:
   decentral_topology: allreduce
   decentral_averaging: int4

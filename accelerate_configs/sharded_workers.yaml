@@ -27,9 +27,8 @@ parallelism_config:
   parallelism_config_dp_shard_size: 4       # GPUs of each
   parallelism_config_tp_size: 1
   parallelism_config_cp_size: 1
-# These settings need hf_decentral: start an unmodified script with `-m hf_decentral.run SCRIPT`, or use the
-# package's plugin or Trainer in it. Otherwise they are ignored. They are under mpirun_config because Accelerate
-# has no section for other packages.
+# Where hf-decentral is installed, these settings apply to any script that is launched with this file. They are
+# under mpirun_config because Accelerate has no section for other packages.
 mpirun_config:
   decentral_topology: allreduce
   decentral_averaging: int4

@@ -12,6 +12,7 @@ Names are imported when they are first used, so that ``import hf_decentral`` is 
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING
 
 from hf_decentral._former import install
@@ -73,6 +74,12 @@ __getattr__ = later(
 )
 
 install()
+
+# At import, because a script creates its process group before it calls anything of this package.
+if os.environ.get("WORLD_SIZE", "1") not in ("1", os.environ.get("LOCAL_WORLD_SIZE")):
+    from hf_decentral import network
+
+    network.choose_interface()
 
 
 def __dir__() -> list[str]:

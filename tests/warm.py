@@ -43,6 +43,8 @@ from typing import Any
 
 import psutil
 
+from hf_decentral import startup
+
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = Path(os.environ.get("WARM_FOLDER") or tempfile.mkdtemp(prefix="warm"))
 PYTHON = str(FOLDER / "python")
@@ -52,7 +54,7 @@ HF_HOME = str(FOLDER / "hf_home")
 
 MODULES = (
     "torch._dynamo", "torch.distributed.run", "torch.utils.data", "transformers", "datasets",
-    "accelerate.commands.launch", "hf_decentral.engine", "hf_decentral.trainer", "hf_decentral.run",
+    "accelerate.commands.launch", "hf_decentral.engine", "hf_decentral.trainer", "hf_decentral.run.patches",
     "hf_decentral.cli", "hf_decentral.plugin", "hf_decentral.text.pretraining", "tabulate",
 )  # fmt: skip
 # Variables that are read while something is imported, but for those that change nothing that a test looks at.
@@ -309,7 +311,7 @@ def _become(request: Any, files: list[int]) -> list[str]:
     sys.executable = PYTHON
     multiprocessing.set_executable(PYTHON)
     np.random.seed()  # Python's own generator does this by itself
-    flags, words = _flags(words)
+    flags, words = _flags(startup.redirect(words) or words)  # what the start-up hook does in a new process
     if "-u" in flags or os.environ.get("PYTHONUNBUFFERED"):
         sys.stdout = io.TextIOWrapper(io.FileIO(1, "w", closefd=False), write_through=True)  # type: ignore[arg-type]
     return words

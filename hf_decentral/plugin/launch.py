@@ -6,7 +6,6 @@ Also what worker 0 says of a run, so that nobody trains otherwise than they beli
 from __future__ import annotations
 
 import contextlib
-import io
 import json
 import logging
 import os
@@ -17,7 +16,6 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import psutil
 import torch
 import yaml
 from accelerate import Accelerator
@@ -25,6 +23,7 @@ from accelerate.utils import DDPCommunicationHookType, DistributedType
 
 from hf_decentral.engine.handler import counted as counted
 from hf_decentral.errors import LaunchError, SettingsError, out_of_range
+from hf_decentral.startup import launcher_config as launcher_config
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -112,51 +111,6 @@ def _parse(path: Path) -> Any:
                 if count > 1:
                     warn_once(f"{key} appears {count} times in {path}; only the last one is used.")
     return yaml.safe_load(data)
-
-
-def launcher_config() -> Path | None:
-    """The file with which ``accelerate launch`` started this process, or the user's default one.
-
-    The launcher does not hand the name on, but it is a parent of every worker that it starts (not with
-    mpirun, SLURM or a notebook; ``DECENTRAL_CONFIG=file`` works everywhere).
-    """
-    try:
-        parents = psutil.Process().parents()
-    except psutil.Error:
-        return None
-    for parent in parents:
-        try:
-            flags, folder = _launcher_flags(parent.cmdline()), parent.cwd()
-        except (psutil.Error, OSError):
-            continue
-        if flags is not None:
-            return _config_of(flags, Path(folder))
-    return None
-
-
-def _launcher_flags(words: Sequence[str]) -> list[str] | None:
-    """What follows ``accelerate launch`` on a command line, however that is spelt; None: another program."""
-    for k, word in enumerate(words[:5]):
-        program, rest = Path(word).name.removesuffix(".exe"), list(words[k + 1 :])
-        if program == "accelerate" or word == "accelerate.commands.accelerate_cli":
-            return rest[1:] if rest[:1] == ["launch"] else None
-        module = word.replace("\\", "/").removesuffix(".py").replace("/", ".")
-        if program == "accelerate-launch" or module.endswith("accelerate.commands.launch"):
-            return rest
-    return None
-
-
-def _config_of(flags: list[str], folder: Path) -> Path | None:
-    """The launcher's ``--config_file``, or the default one; what follows the script is the script's own."""
-    from accelerate.commands.config.config_args import default_config_file
-    from accelerate.commands.launch import launch_command_parser
-
-    given = None
-    with contextlib.suppress(SystemExit), contextlib.redirect_stderr(io.StringIO()):
-        given = launch_command_parser().parse_known_args(flags)[0].config_file
-    if given:
-        return folder / str(given)
-    return Path(default_config_file) if Path(default_config_file).is_file() else None
 
 
 # ---- traps, and what worker 0 says ----

@@ -19,9 +19,16 @@ class Flags:
     Args:
         options: the flags before the script's name, which always apply.
         script_args: the script's arguments. Flags of ours among them apply unless the script declares them.
+        parsers: those that the script has used; the caller keeps adding to it.
     """
 
-    def __init__(self, options: Mapping[str, str], script_args: Sequence[str]) -> None:
+    def __init__(
+        self,
+        options: Mapping[str, str],
+        script_args: Sequence[str],
+        parsers: Sequence[argparse.ArgumentParser] = (),
+    ) -> None:
+        self._parsers = parsers
         for name in options:
             if name not in NAMES:
                 raise unknown_name("option", f"--{name}", [f"--{known}" for known in NAMES])
@@ -40,14 +47,19 @@ class Flags:
             if name in declared or (parser.allow_abbrev and any(d.startswith(name) for d in declared)):
                 del self._unclaimed[name]
 
+    def _leave_declared(self) -> None:
+        for parser in self._parsers:
+            self.leave_to(parser)
+
     def apply(self) -> dict[str, str]:
         """Apply the flags that the script has not declared by now, and return all that apply."""
+        self._leave_declared()
         flags = self._unclaimed
         # A script may parse a generic name such as --order without argparse, so one must clearly be ours.
         ours = {"topology", "averaging", "lighthouse"} & flags.keys()
         ours |= {"slot"} & flags.keys() if "lighthouse" in settings.named() else set()
         if ours or flags.get("optim", "").lower() in _OUR_OPTIMIZERS:
-            launch.warn_once(f"The script does not declare {_shown(flags)}; hf_decentral.run takes it.")
+            launch.warn_once(f"The script does not declare {_shown(flags)}; hf_decentral takes it.")
             self.applied, self._unclaimed = flags | self.applied, {}
             self._export()
         self.warn_unclaimed()
@@ -55,10 +67,11 @@ class Flags:
 
     def warn_unclaimed(self) -> None:
         """Warn about flags that were neither declared by the script nor applied."""
+        self._leave_declared()
         if self._unclaimed:
             launch.warn_once(
                 f"{_shown(self._unclaimed)} has no effect unless the script reads it. To pass it to "
-                "hf_decentral.run, put it before the script's name."
+                "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
             )
 
     def _export(self) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
+from hf_decentral import startup
 from hf_decentral.errors import SettingsError
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -181,21 +182,21 @@ def test_a_single_number_is_that_of_hosts() -> None:
     ],
 )
 def test_the_launchers_command_line(words: list[str], tmp_path: Path) -> None:
-    flags = launch._launcher_flags(words)
-    assert flags and launch._config_of(flags, tmp_path) == tmp_path / "x.yaml"
+    flags = startup._launcher_flags(words)
+    assert flags and startup._config_of(flags, tmp_path) == tmp_path / "x.yaml"
 
 
 @pytest.mark.parametrize("script", [["-m", "pkg.train"], ["train.py"], ["--num_processes", "2", "train"]])
 def test_the_scripts_own_config_file_is_not_the_launchers(script: list[str], tmp_path: Path) -> None:
     own = [*script, "--config_file", "mine.yaml"]
-    assert launch._config_of(own, tmp_path) != tmp_path / "mine.yaml"
+    assert startup._config_of(own, tmp_path) != tmp_path / "mine.yaml"
 
 
 @pytest.mark.parametrize(
     "words", [["python", "train.py"], ["torchrun", "train.py"], ["accelerate", "config"], []]
 )
 def test_other_parents_are_no_launcher(words: list[str]) -> None:
-    assert launch._launcher_flags(words) is None
+    assert startup._launcher_flags(words) is None
 
 
 def test_the_size_of_a_bucket() -> None:

@@ -8,7 +8,7 @@ import torch
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import CheckpointError
-from hf_decentral.trainer.patches import _refuse_plugin_checkpoint
+from hf_decentral.run.patches import _refuse_plugin_checkpoint
 from tests.plugin import loops
 from tests.processes import run
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import argparse
+import os
 import threading
 import weakref
-from collections.abc import Callable, Iterator
-from functools import wraps
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -25,14 +24,14 @@ from hf_decentral.plugin.devices import use_cpu
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.run_flags import Flags
 from hf_decentral.plugin.unmodified import UnmodifiedLoopPlugin
+from hf_decentral.run.ddp import PlainDDP
+from hf_decentral.run.methods import Method, wrap
 from hf_decentral.timing.candidates import PLAIN
 from hf_decentral.trainer.arguments import DecentralizedArguments
 
-Method = Callable[..., Any]
-
 
 class Patches:
-    """Patch Accelerate for the rest of this process.
+    """Patch Accelerate and DistributedDataParallel for the rest of this process.
 
     The plugin is attached at the first ``prepare`` of a model or optimizer rather than in ``Accelerator()``,
     so a script or Trainer that attaches its own keeps it.
@@ -46,13 +45,14 @@ class Patches:
         self._checked = False
         self._has_training_args = False
         settings.named()  # a bad launch file fails before the script loads its data
-        _wrap(argparse.ArgumentParser, "parse_known_args", self._parse)
-        _wrap(DecentralizedArguments, "__post_init__", self._init_training_args)
-        _wrap(PartialState, "__init__", _init_state)
+        wrap(DecentralizedArguments, "__post_init__", self._init_training_args)
+        wrap(PartialState, "__init__", _init_state)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
-            _wrap(Accelerator, name, self._prepare)
+            wrap(Accelerator, name, self._prepare)
         for loader in (DataLoaderShard, DataLoaderDispatcher):
-            _wrap(loader, "__iter__", self._iterate)
+            wrap(loader, "__iter__", self._iterate)
+        self._ddp = PlainDDP(flags)
+        self._hub_variables = _hub_variables()
         register_optimizer_step_post_hook(lambda *_: self._check_used())
 
     def finish(self) -> None:
@@ -63,10 +63,6 @@ class Patches:
 
     def _live_plugins(self) -> list[UnmodifiedLoopPlugin]:
         return [plugin for ref in self._plugins if (plugin := ref()) is not None]
-
-    def _parse(self, original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
-        self._flags.leave_to(parser)
-        return original(parser, *args, **kwargs)
 
     def _init_training_args(self, original: Method, args: DecentralizedArguments) -> None:
         self._has_training_args = True
@@ -80,6 +76,7 @@ class Patches:
         if trains and accelerator not in self._seen:
             self._seen.add(accelerator)
             self._checked = True
+            self._check_variables()
             if hasattr(accelerator, _PLUGIN):
                 self._check_optim(self._flags.applied)
                 self._flags.warn_unclaimed()
@@ -115,9 +112,9 @@ class Patches:
             launch.warn_once("accum and horizon have no effect: the script builds its own optimizer.")
         plugin.attach(accelerator)
         if not self._plugins:
-            _wrap(nn.Module, "eval", self._eval)
+            wrap(nn.Module, "eval", self._eval)
             for name in ("state_dict", "__getstate__"):
-                _wrap(nn.Module, name, self._read)
+                wrap(nn.Module, name, self._read)
         self._plugins.append(weakref.ref(plugin))  # a sweep must be able to free its earlier models
         self._latest = plugin
         return True
@@ -149,6 +146,13 @@ class Patches:
                 "own optimizer. Build hf_decentral.AccumAdam or another optimizer there instead."
             )
 
+    def _check_variables(self) -> None:
+        if late := sorted(name for name, _ in _hub_variables() - self._hub_variables):
+            launch.warn_once(
+                f"The script set {', '.join(late)} after hf_decentral had imported transformers, which may "
+                "ignore that. Set it in the shell, or before the script's first import of a library."
+            )
+
     def _check_used(self) -> None:
         """Warn at the first optimizer step, or at the end, if no Accelerator has taken the settings."""
         if self._checked:
@@ -156,7 +160,7 @@ class Patches:
         self._checked = True
         self._check_optim(self._flags.applied)
         self._flags.warn_unclaimed()
-        named = settings.named()
+        named = {} if self._ddp.used else settings.named()
         shown = [
             f"{name}={value} ({source})"
             for name, (value, source) in named.items()
@@ -164,10 +168,15 @@ class Patches:
         ]
         if shown:
             launch.warn_once(
-                f"{', '.join(shown)} was not used: it applies to models that a Trainer trains or that go "
-                "through accelerator.prepare(). In plain PyTorch, use hf_decentral.decentralize() for "
-                "gossip, or hf_decentral.CodedAllReduce for quantized All-Reduce."
+                f"{', '.join(shown)} was not used: it applies to models that a Trainer trains, that go "
+                "through accelerator.prepare(), or that are wrapped in DistributedDataParallel."
             )
+
+
+def _hub_variables() -> set[tuple[str, str]]:
+    """Return the variables that huggingface_hub and datasets read when they are imported."""
+    names = ("HF_HOME", "HF_ENDPOINT", "HF_HUB_CACHE", "HF_HUB_OFFLINE", "HF_DATASETS_CACHE")
+    return {(name, os.environ[name]) for name in names if name in os.environ}
 
 
 def _refuse_plugin_checkpoint(models: list[nn.Module], folder: str) -> None:
@@ -186,14 +195,3 @@ def _init_state(original: Method, state: PartialState, cpu: bool = False, **kwar
         cpu = True
         kwargs.pop("backend", None)
     original(state, cpu, **kwargs)
-
-
-def _wrap(owner: type, name: str, wrapper: Method) -> None:
-    """Route a method through ``wrapper(original, self, ...)``."""
-    original = getattr(owner, name)
-
-    @wraps(original)
-    def method(*args: Any, **kwargs: Any) -> Any:
-        return wrapper(original, *args, **kwargs)
-
-    setattr(owner, name, method)

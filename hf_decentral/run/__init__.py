@@ -1,10 +1,9 @@
-"""Run an unmodified Trainer script or Accelerate loop with decentralized training.
+"""Run an unmodified Trainer script, Accelerate loop or DDP script with decentralized training.
 
-accelerate launch --config_file accelerate_configs/decentralized_aer.yaml -m hf_decentral.run loop.py
 torchrun --nproc-per-node 4 -m hf_decentral.run train.py --optim accumadam --topology ring
 
-The Trainers of transformers are replaced by ours, and the script's Accelerator gets the plugin. If no flag,
-variable or launch file names a topology, a stock optimizer keeps All-Reduce.
+A worker of torchrun or accelerate launch gets here by itself if its launch file or a DECENTRAL_* variable
+names a topology, averaging or algorithm. If nothing names a topology, a stock optimizer keeps All-Reduce.
 
 --optim and the settings (--topology, --averaging, --hosts, ...) may also come before SCRIPT. Put them there
 if the script rejects flags that it does not know.
@@ -20,12 +19,20 @@ import runpy
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cache
 from importlib import import_module
-from importlib.machinery import SourceFileLoader
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import LaunchError, no_traceback
+from hf_decentral.run.deferred import before_first_library
+from hf_decentral.run.methods import Method, wrap
+from hf_decentral.startup import mark_running
+
+if TYPE_CHECKING:
+    from hf_decentral.run.patches import Patches
 
 # The modules of transformers from which scripts import these names.
 _STAND_IN = {
@@ -59,20 +66,40 @@ def exchange() -> None:
 
 
 @contextmanager
-def _patched(options: Mapping[str, str], script_args: Sequence[str]) -> Iterator[None]:
-    """Patch transformers and Accelerate; when the script succeeds, report settings that it did not use."""
-    from hf_decentral.plugin.run_flags import Flags  # imported late to keep --help fast
-    from hf_decentral.trainer.patches import Patches
+def _patched(options: Mapping[str, str], script_args: Sequence[str], folder: Path | None) -> Iterator[None]:
+    """Patch torch, Accelerate and transformers; after a success, report settings that were not used.
 
-    exchange()
-    patches = Patches(Flags(options, script_args))
+    Args:
+        folder: the script's, to patch as late as possible; None patches at once.
+    """
+    parsers: list[argparse.ArgumentParser] = []
+
+    def record(original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
+        parsers.append(parser)
+        return original(parser, *args, **kwargs)
+
+    @cache
+    def patch() -> Patches:
+        from hf_decentral.plugin.run_flags import Flags
+        from hf_decentral.run.patches import Patches
+
+        exchange()
+        with no_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
+            return Patches(Flags(options, script_args, parsers))
+
+    mark_running()
+    wrap(argparse.ArgumentParser, "parse_known_args", record)
+    if folder is None:
+        patch()
+    else:
+        before_first_library(str(folder), patch)
     try:
         yield
     except SystemExit as end:
         if not end.code and not {"-h", "--help"} & {*script_args}:
-            patches.finish()
+            patch().finish()
         raise
-    patches.finish()
+    patch().finish()
 
 
 def run_script(path: Path, words: Sequence[str], options: Mapping[str, str] | None = None) -> None:
@@ -87,7 +114,7 @@ def run_script(path: Path, words: Sequence[str], options: Mapping[str, str] | No
             "expected the script as after `python`, then its own arguments",
             "check the path; a module is named with -m: python -m hf_decentral.run -m package.module",
         )
-    with _patched(options or {}, words):
+    with _patched(options or {}, words, path.resolve().parent):
         _execute(path, words)
 
 
@@ -111,21 +138,26 @@ def run_module(name: str, words: Sequence[str], options: Mapping[str, str] | Non
     Raises:
         LaunchError: there is no such module.
     """
-    try:
-        module = importlib.util.find_spec(name)
-    except ModuleNotFoundError as error:
-        if error.name is None or not f"{name}.".startswith(f"{error.name}."):
-            raise  # the package is there, and what it imports is not
-        module = None
-    if module is None:
+    if _find_module(name) is None:
         raise LaunchError(
             f"there is no module {name!r}",
             "expected the name of a module that can be imported, with dots and without .py",
             f"check the name; modules are found as after `python -m`, first in {sys.path[0]!r}",
         )
-    with _patched(options or {}, words):
+    with _patched(options or {}, words, None):
         sys.argv = [name, *words]
         runpy.run_module(name, run_name="__main__", alter_sys=True)
+
+
+def _find_module(name: str) -> ModuleSpec | None:
+    """Find a module without importing its packages, which may derive classes from the stock Trainer."""
+    package, *inner = name.split(".")
+    spec = importlib.util.find_spec(package) if package else None
+    for part in inner:
+        if spec is None or spec.submodule_search_locations is None:
+            return None
+        spec = PathFinder.find_spec(part, list(spec.submodule_search_locations))
+    return spec
 
 
 def main(words: Sequence[str] | None = None) -> None:

@@ -1,0 +1,115 @@
+"""Find the network interface through which this host reaches the others.
+
+Left alone, gloo binds to the address of the host's name, which Debian and Ubuntu resolve to loopback, and
+NCCL takes the first interface that it finds.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
+
+
+def _parse(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    parsed = ipaddress.ip_address(address.partition("%")[0])
+    return getattr(parsed, "ipv4_mapped", None) or parsed
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether a numeric address is one that only this host can reach."""
+    return _parse(address).is_loopback
+
+
+def source_address(host: str) -> str:
+    """Return this host's address on the route to ``host``, a name or an address. No packet is sent.
+
+    Raises:
+        OSError: the name is unknown, or there is no route.
+    """
+    candidates = sorted(socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM), key=lambda found: found[0])
+    family, kind, _, _, target = candidates[0]  # IPv4 first
+    with socket.socket(family, kind) as probe:
+        probe.connect(target)
+        return str(_parse(probe.getsockname()[0]))
+
+
+def interface_of(address: str) -> str | None:
+    """Return the name of the interface that has this numeric address, if there is one."""
+    wanted = _parse(address)
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in entries:
+            if entry.family in (socket.AF_INET, socket.AF_INET6) and _parse(entry.address) == wanted:
+                return str(name)
+    return "lo" if wanted.is_loopback else None
+
+
+def interface_variables(interface: str) -> dict[str, str]:
+    """Return the environment variables that bind gloo and NCCL to an interface."""
+    # Without "=" NCCL matches a prefix: eth1 would also select eth10.
+    return dict(zip(INTERFACE_VARIABLES, (interface, f"={interface}"), strict=True))
+
+
+def choose_interface() -> None:
+    """Bind gloo and NCCL to the interface that leads to the first host, in a worker of several hosts.
+
+    An interface that the user has named stays, and also serves the other backend if it is a single one.
+    """
+    named = {name: os.environ.get(name) for name in INTERFACE_VARIABLES}
+    named["NCCL_SOCKET_IFNAME"] = named["NCCL_SOCKET_IFNAME"] or _nccl_conf_interface()
+    if all(named.values()) or not os.environ.get("MASTER_ADDR"):
+        return
+    given = next(filter(None, named.values()), "").removeprefix("=")
+    interface = given if given in psutil.net_if_addrs() else _interface_to(os.environ["MASTER_ADDR"])
+    if interface not in (None, "lo"):
+        os.environ.update({k: v for k, v in interface_variables(str(interface)).items() if not named[k]})
+
+
+def _nccl_conf_interface() -> str | None:
+    """Return the interface in NCCL's own files, which the environment would override."""
+    for path in (os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf"), "/etc/nccl.conf"):
+        with suppress(OSError):
+            if found := re.search(r"^NCCL_SOCKET_IFNAME=(\S+)", Path(path).read_text(errors="replace"), re.M):
+                return found[1]
+    return None
+
+
+def _interface_to(first_host: str) -> str | None:
+    with suppress(OSError, psutil.Error):  # torch reports a host that it cannot reach
+        address = source_address(first_host)
+        if not is_loopback(address):
+            return interface_of(address)
+        # This is the first host, under a name that resolves to loopback.
+        if "TORCHELASTIC_RUN_ID" not in os.environ:
+            return None if first_host in ("localhost", "127.0.0.1", "::1") else _default_interface()
+        if reached_at := _launcher_address():
+            return interface_of(reached_at)
+    return None
+
+
+def _launcher_address() -> str | None:
+    """Return the address at which the other hosts' launchers are connected to ours, the parent process."""
+    for parent in psutil.Process().parents():
+        # psutil 6 renamed the method.
+        connections = (getattr(parent, "net_connections", None) or parent.connections)("tcp")
+        remote = [found for found in connections if found.raddr and not is_loopback(found.laddr.ip)]
+        if remote:
+            remote.sort(key=lambda found: str(found.laddr.port) != os.environ.get("MASTER_PORT"))
+            return str(_parse(remote[0].laddr.ip))
+        if connections:
+            break  # all hosts are on this machine
+    return None
+
+
+def _default_interface() -> str | None:
+    """Return the interface of the widest route, which is the default route if there is one."""
+    routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
+    widest = min(routes, key=lambda route: (int(route[7], 16).bit_count(), int(route[6])), default=None)
+    return None if widest is None else widest[0]

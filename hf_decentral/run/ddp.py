@@ -1,0 +1,119 @@
+"""Quantize the gradients of a script that wraps its model in DistributedDataParallel by itself."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from hf_decentral.elastic.handler import loop_without_steps
+from hf_decentral.engine.all_reduce import bucket_mb, comm_hook
+from hf_decentral.engine.gossip_handler import trained_by
+from hf_decentral.engine.gradient_handler import AllReduceHandler
+from hf_decentral.engine.handler import SyncConfig, check_same, gather_world
+from hf_decentral.errors import SettingsError
+from hf_decentral.plugin import launch, settings
+from hf_decentral.plugin.run_flags import Flags
+from hf_decentral.run.methods import Method, wrap
+
+# These wrap models for a plugin or a benchmark, which choose the hook themselves.
+_MANAGED = ("accelerate.", "hf_decentral.")
+
+
+class _HookSlot:
+    """A communication hook that can be replaced. DDP accepts only one, and a script may bring its own."""
+
+    reduce: Callable[[Any], Any] | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {}  # DDP pickles its hooks, but its copy does not call them
+
+
+class PlainDDP:
+    """Patch DistributedDataParallel for the rest of this process.
+
+    Attributes:
+        used: whether the script has wrapped a model, to which the settings were applied.
+    """
+
+    def __init__(self, flags: Flags) -> None:
+        self._flags = flags
+        self._handler: AllReduceHandler | None = None
+        self._slots: weakref.WeakKeyDictionary[DistributedDataParallel, _HookSlot] = (
+            weakref.WeakKeyDictionary()
+        )
+        self.used = False
+        wrap(DistributedDataParallel, "__init__", self._init)
+        wrap(DistributedDataParallel, "register_comm_hook", self._register)
+        register_optimizer_step_pre_hook(self._before_step)
+
+    def _init(self, original: Method, model: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
+        caller = sys._getframe(2).f_globals.get("__name__", "")
+        if caller.startswith(_MANAGED) or not dist.is_initialized():
+            original(model, *args, **kwargs)
+            return
+        self.used = True
+        handler = self._make_handler()
+        call = inspect.signature(original).bind(model, *args, **kwargs)
+        sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
+        if not handler.is_stock and not sized:
+            # Small buckets overlap with backward; torch.compile needs at least 1 MB.
+            size = min(handler.config.bucket_mb, bucket_mb(call.arguments["module"]))
+            call.arguments["bucket_cap_mb"] = max(size, 1)
+        original(*call.args, **call.kwargs)
+        if not handler.is_stock:
+            slot = _HookSlot()
+            model.register_comm_hook(slot, comm_hook)
+            self._slots[model] = slot
+            handler.prepare_ddp(model)
+        handler.prepare_model(model)
+
+    def _make_handler(self) -> AllReduceHandler:
+        """Return the handler for all models of the script. Collective."""
+        if self._handler is not None:
+            return self._handler
+        self._flags.apply()
+        run, workers = settings.allreduce_by_default(settings.resolve({})), dist.get_world_size()
+        if run.lighthouse:
+            raise loop_without_steps()
+        if run.topology != settings.ALLREDUCE:
+            raise SettingsError(
+                f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a script that "
+                "wraps its model in DistributedDataParallel",
+                "such a script can average gradients, but it cannot gossip",
+                "use the topology allreduce with the averaging int4, or replace the wrapper by "
+                "hf_decentral.decentralize(optimizer)",
+            )
+        hosts = None if run.hosts is None else launch.host_numbers(run.hosts, workers)
+        check_same("the averaging and hosts", gather_world(f"{run.averaging}, {hosts}"))
+        config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb)
+        self._handler = AllReduceHandler(config)
+        return self._handler
+
+    def _register(
+        self, original: Method, model: DistributedDataParallel, state: object, hook: Method
+    ) -> None:
+        slot = self._slots.get(model)
+        if slot is None:
+            original(model, state, hook)
+            return
+        if slot.reduce is not None and hook is not comm_hook:
+            launch.warn_once("The averaging is not used: the script registers its own communication hook.")
+        slot.reduce = partial(hook, state)
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        handler = self._handler
+        if (
+            handler is not None
+            and optimizer not in handler.optimizers
+            and trained_by(optimizer, handler.models)
+        ):
+            handler.prepare_optimizer(optimizer, handler.models)

@@ -1,0 +1,46 @@
+"""Postpone patching until a script first imports a library.
+
+Patching imports torch and transformers, which read variables such as ``HF_HOME`` and ``OMP_NUM_THREADS``
+once. Many scripts set those in their first lines.
+"""
+
+from __future__ import annotations
+
+import builtins
+import sys
+from collections.abc import Callable
+from importlib.machinery import PathFinder
+from typing import Any
+
+_SETS_VARIABLES = {"dotenv"}
+
+
+def before_first_library(folder: str, callback: Callable[[], object]) -> None:
+    """Call ``callback`` once, just before the script's code imports an installed package.
+
+    Not from a library's own import statement: transformers may need that library, which is half imported.
+
+    Args:
+        folder: where the script and its own modules are.
+    """
+    original, pending = builtins.__import__, True
+
+    def is_own(name: str) -> bool:
+        if name == "hf_decentral":
+            return False
+        spec = None if name == "__main__" else PathFinder.find_spec(name, [folder])
+        return name == "__main__" or (spec is not None and spec.origin is not None)
+
+    def watch(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
+        nonlocal pending
+        package = name.partition(".")[0]
+        if pending and not level and package not in sys.stdlib_module_names | _SETS_VARIABLES:
+            importer = str(sys._getframe(1).f_globals.get("__name__")).partition(".")[0]
+            if not is_own(package) and is_own(importer):
+                pending = False
+                if builtins.__import__ is watch:
+                    builtins.__import__ = original
+                callback()
+        return original(name, globals, locals, fromlist, level)
+
+    builtins.__import__ = watch

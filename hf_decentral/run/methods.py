@@ -1,0 +1,20 @@
+"""Replace a method of another library's class."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+Method = Callable[..., Any]
+
+
+def wrap(owner: type, name: str, wrapper: Method) -> None:
+    """Route a method through ``wrapper(original, self, ...)``."""
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def method(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(original, *args, **kwargs)
+
+    setattr(owner, name, method)

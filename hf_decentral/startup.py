@@ -1,0 +1,197 @@
+"""Restart a launcher's worker through ``hf_decentral.run`` if it was launched with decentralized settings.
+
+The wheel installs ``startup.pth`` in site-packages, and Python reads it before the script. In what may be a
+worker it executes this file by its path, so this file must not import torch or the rest of the package.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+SWITCH = "HF_DECENTRAL_AUTORUN"
+_MARKER = "HF_DECENTRAL_RUNNING"
+_VARIABLES = ("DECENTRAL_TOPOLOGY", "DECENTRAL_AVERAGING", "DECENTRAL_ALGORITHM", "DECENTRAL_LIGHTHOUSE")
+# Loose on purpose: a misspelt key must reach the reader of settings, which reports it.
+_SETTING = re.compile(
+    r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|lighth)[\w-]*[\"']?\s*:",
+    re.I | re.M,
+)
+_OWN_IMPORT = re.compile(r"^\s*(?:from|import) hf_decentral\b", re.M)
+_OWN_SETUP = re.compile(
+    r"^[^#\n]*\b(?:Decentralized(?:Plugin|\w*Trainer)|decentralize|CodedAllReduce)\b", re.M
+)
+_NOT_TRAINING = re.compile(r"(?:hf.decentral|accelerate|torchrun|torch\.distributed|pip3?)(?:$|\.(?!py$))")
+# The flags of `accelerate launch` that take no value. Its own parser would import torch.
+ACCELERATE_SWITCHES = frozenset(
+    "h help q quiet cpu multi_gpu tpu enable_cpu_affinity dynamo_use_fullgraph dynamo_use_dynamic "  # noqa: SIM905
+    "dynamo_use_regional_compilation use_deepspeed use_fsdp use_parallelism_config use_megatron_lm "
+    "same_network m module no_python tpu_cluster no_tpu_cluster tpu_use_sudo downcast_bf16 "
+    "fp8_use_autocast_during_eval debug".split()
+)
+
+
+class Command(NamedTuple):
+    """The arguments of a Python interpreter that runs a script or a module."""
+
+    flags: list[str]
+    is_module: bool
+    program: str
+    arguments: list[str]
+
+
+def parse_command(words: Sequence[str]) -> Command | None:
+    """Split the arguments of a Python interpreter; return None for ``-c`` and standard input."""
+    flags, rest = [], list(words)
+    while rest and rest[0].startswith("-") and rest[0] != "-":
+        word = rest.pop(0)
+        option = re.fullmatch(r"(-[a-zA-Z]*?)([cmWX])(.*)", word, re.S)
+        if option is None:
+            takes_value = word == "--check-hash-based-pycs" and rest
+            flags += [word, rest.pop(0)] if takes_value else [word] * (word != "--")
+            continue
+        before, letter, value = option.groups()
+        if letter == "c" or not (value or rest):
+            return None
+        value = value or rest.pop(0)
+        if letter == "m":
+            return Command(flags + [before] * (before != "-"), True, value, rest)
+        flags += [before + letter, value]
+    return Command(flags, False, rest[0], rest[1:]) if rest and rest[0] != "-" else None
+
+
+# ---- the file of `accelerate launch` ----
+
+
+def launcher_config() -> Path | None:
+    """Return the file with which ``accelerate launch`` started this process, or the user's default one.
+
+    The launcher does not pass the name on, but it is a parent of every worker that it starts (not with
+    mpirun, SLURM or a notebook; ``DECENTRAL_CONFIG=file`` works everywhere).
+    """
+    for words, folder in _parents():
+        flags = _launcher_flags(words)
+        if flags is not None:
+            return _config_of(flags, folder)
+    return None
+
+
+def _parents() -> list[tuple[list[str], Path]]:
+    """Return the command line and working directory of each parent process, nearest first."""
+    import psutil
+
+    found = []
+    with suppress(psutil.Error):
+        for parent in psutil.Process().parents():
+            with suppress(psutil.Error, OSError):
+                found.append((parent.cmdline(), Path(parent.cwd())))
+    return found
+
+
+def _launcher_flags(words: Sequence[str]) -> list[str] | None:
+    """Return what follows ``accelerate launch`` on a command line, or None for another program."""
+    for k, word in enumerate(words[:5]):
+        program, rest = Path(word).name.removesuffix(".exe"), list(words[k + 1 :])
+        if program == "accelerate" or word == "accelerate.commands.accelerate_cli":
+            return rest[1:] if rest[:1] == ["launch"] else None
+        module = word.replace("\\", "/").removesuffix(".py").replace("/", ".")
+        if program == "accelerate-launch" or module.endswith("accelerate.commands.launch"):
+            return rest
+        if program == "trl" and "--accelerate_config" in rest[:-1]:  # it calls the launcher as a function
+            named = rest[rest.index("--accelerate_config") + 1]
+            return ["--config_file", named] if Path(named).suffix else None  # else one of its own
+    return None
+
+
+def _config_of(flags: Sequence[str], folder: Path) -> Path | None:
+    """Return the launcher's ``--config_file``, or the default one. A script may have its own."""
+    given, words = None, iter(flags)
+    for word in words:
+        if not word.startswith("-"):
+            break
+        flag, equals, value = word.partition("=")
+        name = flag.lstrip("-").replace("-", "_")
+        if not equals and name not in ACCELERATE_SWITCHES:
+            value = next(words, "")
+        if name == "config_file":
+            given = value
+    if given:
+        return folder / given
+    home = os.environ.get(
+        "HF_HOME", os.path.join(os.environ.get("XDG_CACHE_HOME", "~/.cache"), "huggingface")
+    )
+    default = Path(os.path.expanduser(home), "accelerate", "default_config.yaml")
+    return default if default.is_file() else None
+
+
+# ---- the hook ----
+
+
+def mark_running() -> None:
+    """Keep the hook out of the processes that this worker starts, unless they are other workers."""
+    os.environ[_MARKER] = _worker_id()
+
+
+def _worker_id() -> str:
+    return f"{os.environ.get('LOCAL_RANK', '0')}:{os.environ.get('TORCHELASTIC_ERROR_FILE', '')}"
+
+
+def _read_text(path: str | Path) -> str | None:
+    """Return a regular file's text well enough to search it, in UTF-8 or UTF-16."""
+    with suppress(OSError):
+        if Path(path).is_file():  # reading a pipe would take its content from the worker
+            return Path(path).read_bytes().replace(b"\0", b"").decode("ascii", errors="ignore")
+    return None
+
+
+def _names_settings() -> bool:
+    """Return whether this is a worker, and its environment or a file says how to synchronize."""
+    ranked, by_accelerate = "LOCAL_RANK" in os.environ, "ACCELERATE_MIXED_PRECISION" in os.environ
+    # A single process of `accelerate launch` has no rank.
+    if not ranked and not any(_launcher_flags(words) is not None for words, _ in _parents()[:1]):
+        return False
+    if any(os.environ.get(name) for name in _VARIABLES):
+        return True
+    files = (os.environ.get("DECENTRAL_CONFIG"), launcher_config() if by_accelerate else None)
+    return any(text is None or _SETTING.search(text) for text in map(_read_text, filter(None, files)))
+
+
+def _uses_package(command: Command) -> bool:
+    """Return whether a script sets up decentralized training by itself, and so needs no patches."""
+    source = "" if command.is_module else _read_text(command.program) or ""
+    return bool(_OWN_IMPORT.search(source) and _OWN_SETUP.search(source))
+
+
+def _started_by_itself(command: Command) -> bool:
+    """Return whether worker 0 started this one, as in Lightning, and therefore ran without the hook."""
+    parents = [] if "TORCHELASTIC_RUN_ID" in os.environ else _parents()
+    first = parse_command(parents[0][0][1:]) if parents else None
+    return first is not None and Path(first.program).name == Path(command.program).name
+
+
+def redirect(words: Sequence[str]) -> list[str] | None:
+    """Return the interpreter's arguments for a start through ``hf_decentral.run``; None: leave it alone."""
+    if os.environ.get(SWITCH, "").lower() in ("0", "false", "no", "off"):
+        return None
+    command = parse_command(words)
+    if command is None or _NOT_TRAINING.match(Path(command.program).name):
+        return None
+    if os.environ.get(_MARKER) == _worker_id() or not _names_settings() or _uses_package(command):
+        return None
+    named = [*["-m"] * command.is_module, command.program]
+    if _started_by_itself(command):
+        sys.stderr.write(
+            "hf_decentral: the DECENTRAL_* settings are not used, since the script starts its own workers. "
+            f"Start it with `python -m hf_decentral.run {' '.join(named)}`.\n"
+        )
+        return None
+    return [*command.flags, "-m", "hf_decentral.run", *named, *command.arguments]
+
+
+if __name__ == "startup_hook" and (redirected := redirect(sys.orig_argv[1:])):
+    os.execv(sys.executable, [sys.executable, *redirected])
