@@ -47,12 +47,12 @@ from hf_decentral.text import (
     meteor,
     transformer,
 )
-from hf_decentral.text.metrics import find_wordnet
-from hf_decentral.text.models import task_prefix
+from hf_decentral.text.metrics import find_wordnet, wordnet_warning
+from hf_decentral.text.models import read_inner_dropout, task_prefix
 from hf_decentral.text.pairs import clean
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
 from hf_decentral.trainer.arguments import settle
-from hf_decentral.trainer.saving import checkpoints
+from hf_decentral.trainer.saving import checkpoints, complete
 
 # Defaults from scratch (the paper's), and with --model.
 DEFAULTS = {
@@ -95,6 +95,9 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     model: str | None = option("Checkpoint to fine-tune: Marian, T5, mBART ... by name or folder.")
     size: str = option("Transformer to train from scratch: tiny, small, base or big.", "small")
     dropout: float | None = option("Dropout of that transformer; default: that of its size.")
+    inner_dropout: float | None = option(
+        "Its dropout in attention and feed-forward layers; default: --dropout, or a resumed run's own."
+    )
     vocabulary_size: int = option("Tokens of the BPE that both languages share.", 32_000)
     prefix: str | None = option("Put before each source, as T5 needs; default: from the model's config.")
     max_source_length: int = option("Tokens of a source; what is longer is cut.", 128)
@@ -193,8 +196,9 @@ def check_ahead(s: Settings) -> None:
     if s.average_last and s.save_strategy == "no" and not s.eval_only:
         average_checkpoints([])  # says what to do
     bleu(["-"], ["-"], target_lang=s.target_lang)  # whether sacrebleu and what the language needs are here
-    if find_wordnet(s.wordnet) is not None or s.wordnet is not None:
-        meteor(["-"], ["-"], wordnet=s.wordnet)
+    warning = wordnet_warning(s.wordnet)
+    if warning and s.process_index == 0:  # the worker that scores
+        logging.warning(warning)
 
 
 def read_pairs(s: Settings) -> dict[str, Any]:
@@ -226,6 +230,17 @@ def read_pairs(s: Settings) -> dict[str, Any]:
     return splits
 
 
+def choose_inner_dropout(s: Settings) -> float | None:
+    """Return the flag, or else the resumed run's value: older checkpoints were trained with 0."""
+    resumed = s.resume_from_checkpoint
+    if s.inner_dropout is not None or not resumed:
+        return s.inner_dropout
+    if resumed not in (True, "True", "true", "auto"):
+        return read_inner_dropout(Path(resumed))
+    saved = complete(Path(s.output_dir))
+    return read_inner_dropout(saved[max(saved)]) if saved else None
+
+
 def prepare(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
     """The model, its tokenizer, and each split as text and as tokens. Needs no other worker."""
     set_seed(s.seed)
@@ -233,7 +248,11 @@ def prepare(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
     if s.model is None:
         tokenizer = load_vocabulary(pairs["train"], s.vocabulary_size, s.cache_dir)
         positions = max(s.max_source_length, s.max_target_length)
-        model = transformer(s.size, tokenizer, dropout=s.dropout, max_positions=positions)
+        inner = choose_inner_dropout(s)
+        model = transformer(
+            s.size, tokenizer, dropout=s.dropout, max_positions=positions, inner_dropout=inner
+        )
+        s.inner_dropout = model.config.attention_dropout
     else:
         model, tokenizer = load_model(s.model)
     longest = getattr(model.config, "max_position_embeddings", None) or math.inf
@@ -313,6 +332,7 @@ def describe(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLo
     s, plugin = trainer.args, trainer.plugin
     steps, meter = trainer.state.global_step, timer.meter
     tokens = trainer.target_tokens() if steps else 0
+    inner = f", inner dropout {s.inner_dropout:g}" if s.inner_dropout and not s.model else ""
     return {
         "task": "translation",
         "topology": plugin.topology,
@@ -328,7 +348,7 @@ def describe(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLo
         "tokens_per_second": tokens / max(1, steps) * meter.steps_per_second,
         "parameters": sum(p.numel() for p in trainer.model.parameters()),
         "identity": {
-            "model": identity.of_model(trainer.model),
+            "model": identity.of_model(trainer.model) + inner,
             "tokenizer": identity.of_tokenizer(trainer.processing_class),
             "data": identity.of_pairs({name: text for name, (text, _) in data.items()}),
         },

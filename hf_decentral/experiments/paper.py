@@ -1,4 +1,8 @@
-"""The published results of the paper, and how a run's setting differs from theirs."""
+"""The published results of the paper, and how a run's setting differs from theirs.
+
+The scores of translation are the paper's table 2. Settings and hardware are those of the authors' repository,
+WangZesen/Decentralized-Training-Exp at commit 6817039.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +15,11 @@ from hf_decentral.experiments.results import Finished, Method
 
 SOURCE = "From Promise to Practice, arXiv 2410.11998"
 _TRANSLATION_EPOCHS = 20
+_SIZE_SETTINGS = ("n_layer", "n_embd", "steps")
 
 
 class Figure(NamedTuple):
-    """A published number; ``metric`` is its key in summary.json."""
+    """A published number; ``metric`` is its key in summary.json, and ``sd`` one standard deviation."""
 
     topology: str
     optim: str
@@ -41,13 +46,23 @@ class Published:
     figures: tuple[Figure, ...]
 
 
+# Topology, optimizer, and the mean of 3 runs with its band of two standard deviations: BLEU, then METEOR.
+_TABLE_2 = (
+    ("allreduce", "adam", (27.79, 0.16), (0.5465, 0.0018)),
+    ("aer", "adam", (27.58, 0.06), (0.5440, 0.0013)),
+    ("complete", "adam", (27.60, 0.18), (0.5445, 0.0021)),
+    ("aer", "accumadam", (27.71, 0.09), (0.5481, 0.0027)),
+    ("complete", "accumadam", (27.80, 0.34), (0.5474, 0.0027)),
+)
+
 PUBLISHED = {
     "gpt2": Published(
         "openwebtext",
         {"tokenizer": "gpt2", "n_layer": 12, "n_embd": 768, "block_size": 1024}
         | {"steps": 600_000, "lr": 6e-4, "workers": 16, "mixed_precision": "fp16", "average_every": 1000},
         480 * 1024,
-        "the paper's times are from 4 hosts with 4 A40 each",
+        "the authors' scripts run on 4 hosts with 4 A100 each, use exact GELU, and under gossip clip each "
+        "bucket of 100 MB alone",
         (
             Figure("allreduce", "adamw", "val_loss", 2.8626),
             Figure("aer", "accumadamw", "val_loss", 2.8561),
@@ -57,22 +72,24 @@ PUBLISHED = {
     ),
     "translation": Published(
         "wmt14",
-        {"model": "transformer base", "source_lang": "en", "target_lang": "de", "lr": 7e-4},
+        {"model": "transformer base", "source_lang": "en", "target_lang": "de", "lr": 7e-4, "workers": 16},
         25_000,
-        "the authors prepare WMT14 in their own way, so compare the gaps between methods, not the scores",
-        (
-            Figure("allreduce", "adam", "bleu", 27.79, 0.16),
-            Figure("aer", "accumadam", "bleu", 27.71),
-            Figure("complete", "accumadam", "bleu", 27.80),
-            Figure("aer", "adam", "bleu", 27.58, 0.06),
-            Figure("aer", "adam", "meteor", 0.5440, 0.0013),
+        "the authors prepare WMT14 and initialize the model in their own way, so compare the gaps between "
+        "methods, not the scores; their ± is shown as one standard deviation of 3 runs (they print two)",
+        tuple(
+            Figure(topology, optim, metric, scores[column][0], scores[column][1] / 2)
+            for column, metric in enumerate(("bleu", "meteor"))
+            for topology, optim, *scores in _TABLE_2
         ),
     ),
 }
 
 
 def matching(methods: Sequence[Method]) -> list[tuple[Method, Figure]]:
-    """Pair each published figure with our method of the same topology and optimizer, if there is one."""
+    """Pair each published figure with our method of the same topology and optimizer, if there is one.
+
+    Times are paired only with a run of the paper's size and length.
+    """
     return [
         (method, figure)
         for figure in PUBLISHED[methods[0].runs[0].task].figures
@@ -80,7 +97,13 @@ def matching(methods: Sequence[Method]) -> list[tuple[Method, Figure]]:
         if (run := method.runs[0]).trained
         and run.communication == figure.topology
         and _family(str(run.get("optim"))) == _family(figure.optim)
+        and (figure.metric != "seconds" or _has_paper_size(run))
     ]
+
+
+def _has_paper_size(run: Finished) -> bool:
+    settings = PUBLISHED[run.task].settings
+    return all(run.get(key) == settings.get(key) for key in _SIZE_SETTINGS)
 
 
 def _family(optim: str) -> str:

@@ -245,6 +245,21 @@ def find_wordnet(wordnet: str | Path | None = None) -> Path | None:
     return next((place.resolve() for place in places if _holds_wordnet(place)), None)
 
 
+def wordnet_warning(wordnet: str | Path | None = None) -> str | None:
+    """Return a warning to show before training if METEOR cannot be computed here, else None.
+
+    Raises:
+        SettingsError: nltk is not installed, or ``wordnet`` names a place without a readable WordNet.
+    """
+    if wordnet is None and find_wordnet() is None:
+        return (
+            "WordNet was not found, so METEOR will be left out. To get it, run "
+            "`python -m nltk.downloader wordnet` now, or set NLTK_DATA to a folder that has it."
+        )
+    _reader(wordnet)
+    return None
+
+
 def _places(wordnet: str | Path | None) -> list[Path]:
     # nltk has read the variable once, when it was imported; a script may have set it since.
     folders = [*os.environ.get("NLTK_DATA", "").split(os.pathsep), *map(str, _optional("nltk.data").path)]

@@ -88,7 +88,14 @@ def task_prefix(config: Any, source_lang: str, target_lang: str, given: str | No
     return prefixes.get(task, "")
 
 
-def transformer(size: str, tokenizer: Any, *, dropout: float | None = None, max_positions: int = 512) -> Any:
+def transformer(
+    size: str,
+    tokenizer: Any,
+    *,
+    dropout: float | None = None,
+    max_positions: int = 512,
+    inner_dropout: float | None = 0.0,
+) -> Any:
     """Build a transformer with random weights, drawn from torch's generator.
 
     Post-norm, ReLU, sinusoidal positions; one matrix is the embedding of both languages and, transposed, the
@@ -100,6 +107,8 @@ def transformer(size: str, tokenizer: Any, *, dropout: float | None = None, max_
         tokenizer: of `load_vocabulary`, or another one that has pad and eos.
         dropout: after each sublayer and on the embeddings; None takes the size's own.
         max_positions: most tokens of a source or a target.
+        inner_dropout: on the attention weights and inside the feed-forward layers. None takes ``dropout``,
+            as ``torch.nn.Transformer`` does, which the authors of arXiv 2410.11998 train.
 
     Raises:
         SettingsError: an unknown size, or a number out of range.
@@ -110,14 +119,25 @@ def transformer(size: str, tokenizer: Any, *, dropout: float | None = None, max_
         raise unknown_name("transformer size", size, SIZES)
     row = SIZES[size]
     rate = row.dropout if dropout is None else dropout
-    if not 0 <= rate < 1:
-        raise out_of_range("dropout", dropout, "from 0 to below 1", "the paper's is 0.1, or 0.3 for big")
+    inner = rate if inner_dropout is None else inner_dropout
+    for name, value in (("dropout", rate), ("inner_dropout", inner)):
+        if not 0 <= value < 1:
+            raise out_of_range(name, value, "from 0 to below 1", "the paper's is 0.1, or 0.3 for big")
     if max_positions < 2:
         raise out_of_range("max_positions", max_positions, "at least 2", "512 holds all but a few sentences")
-    model: Any = transformers.MarianMTModel(_config(row, rate, max_positions, tokenizer))
+    model: Any = transformers.MarianMTModel(_config(row, rate, inner, max_positions, tokenizer))
     new_generation: Any = transformers.GenerationConfig
     model.generation_config = new_generation(max_length=max_positions, **_ids(tokenizer))
     return model
+
+
+def read_inner_dropout(checkpoint: Path) -> float | None:
+    """Return the ``inner_dropout`` of a saved `transformer`, or None if its configuration is unreadable."""
+    try:
+        config = json.loads((checkpoint / "config.json").read_text(encoding="utf-8"))
+        return float(config.get("attention_dropout", 0.0))
+    except (OSError, ValueError, TypeError, AttributeError):
+        return None  # resuming reports a missing or damaged checkpoint
 
 
 def _ids(tokenizer: Any) -> dict[str, int]:
@@ -131,7 +151,7 @@ def _ids(tokenizer: Any) -> dict[str, int]:
     }
 
 
-def _config(row: Size, dropout: float, max_positions: int, tokenizer: Any) -> Any:
+def _config(row: Size, dropout: float, inner_dropout: float, max_positions: int, tokenizer: Any) -> Any:
     import transformers
 
     new: Any = transformers.MarianConfig
@@ -145,6 +165,8 @@ def _config(row: Size, dropout: float, max_positions: int, tokenizer: Any) -> An
         encoder_ffn_dim=row.feed_forward,
         decoder_ffn_dim=row.feed_forward,
         dropout=dropout,
+        attention_dropout=inner_dropout,
+        activation_dropout=inner_dropout,
         activation_function="relu",
         max_position_embeddings=max_positions,
         scale_embedding=True,

@@ -1,5 +1,5 @@
 # The paper's WMT14 English-German run (arXiv 2410.11998), with the settings of the authors' published configs.
-# docs/translation.md lists what still differs; BLEU is comparable between our runs, not with the paper's.
+# docs/reproducing.md lists what still differs; BLEU is comparable between our runs, not with the paper's.
 #
 #   python scripts/finetune_translation.py --recipe scripts/recipes/transformer_base_paper.yaml --prepare_only
 #   accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/finetune_translation.py \

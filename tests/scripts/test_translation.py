@@ -64,6 +64,8 @@ def test_a_run_with_scores_that_sacrebleu_finds_again(tmp_path: Path, flags: lis
     )  # fmt: skip
     assert json.loads(again.stdout)["score"] == pytest.approx(summary["bleu"], abs=0.05)
     model, tokenizer = AutoModelForSeq2SeqLM.from_pretrained(output), AutoTokenizer.from_pretrained(output)
+    assert model.config.attention_dropout == model.config.activation_dropout == 0.1
+    assert summary["identity"]["model"].endswith("inner dropout 0.1")
     with torch.no_grad():
         assert (
             model(**tokenizer(["Open the file."], text_target=["Öffne sie."], return_tensors="pt")).loss > 0
@@ -73,7 +75,8 @@ def test_a_run_with_scores_that_sacrebleu_finds_again(tmp_path: Path, flags: lis
 def test_it_goes_on_where_it_stopped_and_fine_tunes_what_it_saved(tmp_path: Path) -> None:
     launcher, saving = accelerate("decentralized_aer.yaml", 2), ["--save_strategy=steps", "--save_steps=3"]
     common = ["--topology=ring", "--optim=dadamw", *saving]
-    whole = translated(launcher, tmp_path / "whole", *common)
+    # As released versions trained: the resumed run must take this from the checkpoint.
+    whole = translated(launcher, tmp_path / "whole", *common, "--inner_dropout=0")
     stopped = tmp_path / "stopped"
     (tmp_path / "whole" / "checkpoint-3").rename((stopped.mkdir() or stopped) / "checkpoint-3")
     (stopped / "metrics.jsonl").write_text((tmp_path / "whole" / "metrics.jsonl").read_text())
@@ -81,6 +84,7 @@ def test_it_goes_on_where_it_stopped_and_fine_tunes_what_it_saved(tmp_path: Path
     assert again["val_loss"] == whole["val_loss"] and again["tokens"] == whole["tokens"]
     assert [line["step"] for line in lines(stopped)] == [line["step"] for line in lines(tmp_path / "whole")]
     assert again["sent_bytes"] >= whole["sent_bytes"] and again["identity"] == whole["identity"]
+    assert again["settings"]["inner_dropout"] == 0
     assert lines(stopped)[-1]["val_loss"] == again["val_loss"]
     # Untrained or with a rate of 0 the model stays what it is: any number of workers translates alike.
     same = [f"--model={stopped}", "--max_steps=1", "--learning_rate=0"]
@@ -113,6 +117,8 @@ def test_a_test_set_with_an_empty_reference_an_empty_source_and_a_copy(tmp_path:
     ]
     summary = translated([PYTHON], tmp_path / "out", *files, "--max_steps=2", "--eval_strategy=steps")
     assert summary["bleu"] >= 0 and "val_loss" not in summary
+    log = (tmp_path / "out.log").read_text()
+    assert summary["meteor"] is not None or log.index("WordNet was not found") < log.index("'loss'")
     assert len((tmp_path / "out" / "predictions.txt").read_text().splitlines()) == 6
     if WORDNET.exists():
         summary = translated([PYTHON], tmp_path / "two", *files, f"--wordnet={WORDNET}", "--max_steps=2")

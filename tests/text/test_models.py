@@ -13,6 +13,7 @@ from torch.nn.functional import cross_entropy
 
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.text import SIZES, average_checkpoints, encode, transformer
+from hf_decentral.text.models import read_inner_dropout
 
 
 @pytest.fixture
@@ -51,6 +52,19 @@ def test_dropout_and_positions(vocabulary: Any) -> None:
     model = transformer("tiny", vocabulary, dropout=0.25, max_positions=48)
     assert model.config.dropout == 0.25 and model.config.max_position_embeddings == 48
     assert model.generation_config.max_length == 48
+
+
+def test_inner_dropout_acts_in_training_and_is_read_back(vocabulary: Any, tmp_path: Path) -> None:
+    assert transformer("tiny", vocabulary).config.attention_dropout == 0  # as released
+    config = transformer("tiny", vocabulary, dropout=0.25, inner_dropout=None).config
+    assert config.attention_dropout == config.activation_dropout == 0.25
+    model, ids = transformer("tiny", vocabulary, dropout=0.0, inner_dropout=0.5), torch.tensor([[9, 8, 7, 1]])
+    assert model(input_ids=ids, labels=ids).loss != model(input_ids=ids, labels=ids).loss
+    assert read_inner_dropout(tmp_path) is None
+    model.config.save_pretrained(tmp_path)
+    assert read_inner_dropout(tmp_path) == 0.5
+    with pytest.raises(SettingsError, match="inner_dropout=1"):
+        transformer("tiny", vocabulary, inner_dropout=1.0)
 
 
 def test_bad_settings(vocabulary: Any) -> None:
