@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -24,7 +25,7 @@ from hf_decentral.cli.values import (
 from hf_decentral.codecs.gradient_only import GRADIENT_ONLY
 from hf_decentral.errors import SettingsError, lacking
 from hf_decentral.timing import units
-from hf_decentral.timing.units import DTYPES, MODELS
+from hf_decentral.timing.units import DTYPES, MODELS, format_number
 
 if TYPE_CHECKING:
     from hf_decentral.timing.measured import Measured
@@ -126,7 +127,7 @@ class Plan:
             draw(measured, points, self.png)
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
-            say(f"accelerate launch --config_file {self.write} ...")
+            say(f"accelerate launch --config_file {shlex.quote(str(self.write))} train.py  # your script")
 
     def check(self) -> None:
         """Refuse wrong names and numbers, and files that would be lost, before anything is computed.
@@ -186,7 +187,7 @@ class Plan:
         )
         if known is not None:
             return instead(known, figures, "--model" if self.model else "--params")
-        note = "nothing was measured: assumed figures, with wide intervals (docs/planner.md)"
+        note = "nothing was measured; `hf-decentral calibrate` narrows the uncertainty"
         return assumed(figures, self.model or f"{self.params} parameters"), [note]
 
     def _step(self, parameter_bytes: float) -> float | None:
@@ -246,8 +247,8 @@ def title(measured: Measured) -> str:
         f"{len(sizes)} x {sizes[0]} workers" if even else f"{measured.workers} workers on {len(sizes)} hosts",
         *([f"{units.shown_link(c.link)} between hosts"] if len(sizes) > 1 else []),
         *([f"{units.shown_link(c.inside)} inside"] if max(sizes) > 1 else []),
-        f"{measured.work.parameter_bytes / 1e6:,.4g} MB of parameters",
-        f"{1e3 * (c.law.mean + measured.work.local_seconds):.4g} ms a step alone",
+        f"{format_number(measured.work.parameter_bytes / 1e6)} MB of parameters",
+        f"{_ms(c.law.mean + measured.work.local_seconds)} ms a step alone",
     ]
     return (f"{measured.model}: " if measured.model else "") + ", ".join(parts)
 
@@ -270,10 +271,12 @@ def table(plan: Planned, samples: bool) -> Table:
     columns: dict[str, Callable[[Prediction], str | None]] = {
         "topology+averaging": lambda row: row.topology + (f"+{row.codec}" if row.codec != "plain" else ""),
         "ms a\nstep": lambda row: _ms(row.step_seconds),
-        "samples\nper s": lambda row: f"{row.throughput:,.4g}" if samples else None,
+        "samples\nper s": lambda row: format_number(row.throughput) if samples else None,
         "steps to\nsame loss": lambda row: f"x {row.steps_to_same_loss:.3g}",
-        "hours": lambda row: None if row.hours_to_same_loss is None else f"{row.hours_to_same_loss:,.4g}",
-        "cost": lambda row: None if row.cost is None else f"{row.cost * row.steps_to_same_loss:,.4g}",
+        "hours": lambda row: (
+            None if row.hours_to_same_loss is None else format_number(row.hours_to_same_loss)
+        ),
+        "cost": lambda row: None if row.cost is None else format_number(row.cost * row.steps_to_same_loss),
         "faster than\nAll-Reduce": lambda row: f"x {row.speedup_over_allreduce:.2f}",
     }
     rows, advice = few(plan), plan.recommendation
@@ -296,11 +299,25 @@ def sentences(plan: Planned, notes: Sequence[str]) -> list[str]:
     rows = few(plan)
     hidden = len(plan.rows) - len(rows)
     return [
+        *safe_start(plan),
         *break_even(plan),
         *(f"{called(row)}: {row.mark}" for row in rows if row.mark),
         *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
         *(f"note: {note}" for note in notes),
         *([f"note: {hidden} more configurations are in the file of --json"] if hidden else []),
+    ]
+
+
+def safe_start(plan: Planned) -> list[str]:
+    """Point to All-Reduce in 4 bits if the advice gives up loss per step, which depends on the model."""
+    rows, advice = {(row.topology, row.codec): row for row in plan.rows}, plan.recommendation
+    safe = rows.get(("allreduce", "int4"))
+    price = rows[advice.topology, advice.codec].steps_to_same_loss
+    if safe is None or price <= safe.steps_to_same_loss:
+        return []
+    return [
+        f"start with --topology allreduce --averaging int4 (x {safe.speedup_over_allreduce:.2f}), which "
+        f"keeps All-Reduce's loss, and compare: the advice assumes x {price:.3g} steps for your model"
     ]
 
 
@@ -318,7 +335,7 @@ def break_even(plan: Planned) -> list[str]:
 
 
 def _ms(seconds: float) -> str:
-    return f"{1e3 * seconds:,.4g}" if seconds < 10 else f"{1e3 * seconds:,.0f}"
+    return format_number(1e3 * seconds)
 
 
 def draw(measured: Measured, points: Sequence[Point], path: Path) -> None:

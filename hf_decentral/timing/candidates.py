@@ -251,10 +251,21 @@ def _topologies(
             if names is not None:
                 left_out[name] = _reason(error)
             continue
+        if names is None and _rarer_than_priced(topology):
+            continue
         key = same(topology) if names is None else topology.name
         if key not in seen:
             seen.add(key)
             yield name, topology
+
+
+def _rarer_than_priced(topology: Topology) -> bool:
+    """Return whether workers exchange less often than in every fourth step, for which no loss was measured.
+
+    ``every(4, aer)`` does with one worker per host, where every second round of ``aer`` is idle.
+    """
+    rounds = topology.rounds() if topology.period is not None else ()
+    return 4 * sum(not round.idle for round in rounds) < len(rounds)
 
 
 def _reason(error: Exception) -> str:

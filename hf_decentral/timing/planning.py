@@ -19,7 +19,7 @@ from hf_decentral.timing.candidates import ALLREDUCE, PLAIN, Candidate, candidat
 from hf_decentral.timing.measured import Measured
 from hf_decentral.timing.predict import Prediction, changed, predict, seconds
 from hf_decentral.timing.prices import GOSSIP, checked, steps_to_same_loss
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import bits_per_second, format_number
 
 WORTH = 1.03
 """Rows that need less than 3 % more time to the same loss than the fastest count as equally fast."""
@@ -174,8 +174,8 @@ def choose(
     row = best(among)
     limits = {
         "compute": "nearly all of it is computing",
-        "wire": f"the wire adds {1000 * row.wire_seconds:.3g} ms",
-        "stragglers": f"waiting for slow steps adds {1000 * row.straggler_seconds:.3g} ms",
+        "wire": f"the wire adds {format_number(1000 * row.wire_seconds)} ms",
+        "stragglers": f"waiting for slow steps adds {format_number(1000 * row.straggler_seconds)} ms",
     }
     reason = f"every other is likely to train badly too ({row.mark})" if row.mark else limits[row.limited_by]
     why = (
@@ -193,7 +193,7 @@ def _take(row: Prediction, why: str) -> Recommendation:
 
 
 def _ms(row: Prediction) -> str:
-    return f"{1000 * row.step_seconds:.4g} ms"
+    return f"{format_number(1000 * row.step_seconds)} ms"
 
 
 _Extremes = Callable[[int], list[float]]
@@ -228,7 +228,7 @@ def _advice(measured: Measured, rows: Sequence[Prediction], extremes: _Extremes)
     stock, *others = rows
     if measured.workers == 1:
         return _take(stock, "one worker has nobody to average with: train plainly")
-    reason = _no_gain(others)
+    reason, passed_over = _no_gain(others), ""
     reduced = [row for row in rows if row.topology == ALLREDUCE]
     chain = [best(rows), best(reduced)]  # each must beat the next one, whatever the uncertainty
     if chain[-1].codec in GRADIENT_ONLY:
@@ -244,11 +244,15 @@ def _advice(measured: Measured, rows: Sequence[Prediction], extremes: _Extremes)
             return _take(
                 row,
                 f"{called(row)} ({launched(row)}) reaches the same loss {sooner:.2f} times as fast "
-                f"as All-Reduce: {_ms(row)} a step instead of {_ms(stock)}{more}",
+                f"as All-Reduce: {_ms(row)} a step instead of {_ms(stock)}{more}{passed_over}",
             )
         reason = (
             f"{called(row)} should gain {100 * (sooner - 1):.0f} % to the same loss, but these figures are "
             f"so uncertain that it may also lose {100 * (1 - worst):.0f} %; calibrate to know"
+        )
+        passed_over += (
+            f". {called(row)} may be faster ({sooner:.2f} times), but within the uncertainty of these "
+            f"figures it may also be slower than {called(kept)}"
         )
     return _take(stock, f"stay with All-Reduce ({launched(stock)}): {reason}")
 

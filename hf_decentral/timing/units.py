@@ -98,6 +98,11 @@ def shown(bits: float | None) -> str:
     return f"{bits / _SCALES[prefix]:.4g}{prefix}bit"
 
 
+def format_number(value: float) -> str:
+    """Format a number with four significant digits, or all its integer digits, and no exponent above 1."""
+    return f"{value:,.4g}" if value < 1000 else f"{value:,.0f}"
+
+
 def shown_link(text: str) -> str:
     """The rate of a cluster's link for people."""
     return shown(bits_per_second(text))

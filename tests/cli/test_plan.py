@@ -84,6 +84,26 @@ def test_from_plain_figures(typed, tmp_path: Path):
     assert f"accelerate launch --config_file {launch}" in out
 
 
+SLOW = ("--params", "124M", "--step-seconds", "0.5")
+
+
+def test_a_faster_row_that_is_passed_over_is_explained(typed, tmp_path: Path):
+    (tmp_path / "prices.yaml").write_text("gossip: 1.0")
+    compared = ("--topology", "aer", "--averaging", "int4,int1", "--prices", str(tmp_path / "prices.yaml"))
+    _, out, _ = typed(*SLOW, "--hosts", "3", "--link", "1gbit", *compared)
+    assert out.startswith("recommended: All-Reduce in 1 bit")
+    assert "aer with int4 may be faster" in out and "slower than All-Reduce in 1 bit" in out
+    assert "start with --topology allreduce --averaging int4" in out
+
+
+def test_two_hosts_on_a_slow_link(typed, tmp_path: Path):
+    path = tmp_path / "plan.json"
+    _, out, _ = typed(*SLOW, "--hosts", "2", "--link", "100mbit", "--steps", "600000", "--json", str(path))
+    assert "e+0" not in out and "start with --topology allreduce --averaging int4" in out
+    names = {row["topology"] for row in json.loads(path.read_text())["rows"]}
+    assert "every(4, complete)" in names and "every(4, aer)" not in names  # that is every eighth step
+
+
 def test_from_a_calibrated_cluster(typed, file):
     code, out, _ = typed("--cluster", file)
     assert code == 0

@@ -230,9 +230,9 @@ def test_choose_is_the_best_decentralized_row_and_pure():
         assert row.speedup_over_allreduce == choice.speedup_over_allreduce
         others = [r for r in result.values() if r.topology != "allreduce" and not r.mark]
         assert row.same_loss_seconds <= WORTH * min(r.same_loss_seconds for r in others)
-        assert f"{1000 * row.step_seconds:.4g} ms" in choice.why
+        assert f"{1000 * row.step_seconds:,.4g} ms" in choice.why
         saved = result["allreduce", "plain"].step_seconds
-        assert f"All-Reduce would take {1000 * saved:.4g} ms" in choice.why
+        assert f"All-Reduce would take {1000 * saved:,.4g} ms" in choice.why
 
 
 def test_choose_may_take_all_reduce_in_codes_where_it_can_be_launched():
