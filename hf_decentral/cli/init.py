@@ -13,6 +13,14 @@ from hf_decentral.files import write_json, write_text
 _PACKAGE = Path(__file__).resolve().parents[1]
 _FOLDERS = ("accelerate_configs", "scripts")
 _MAINTENANCE = "maintenance"
+_ESSENTIAL = (
+    "accelerate_configs/",
+    "scripts/pretrain_gpt2.py",
+    "scripts/finetune_translation.py",
+    "scripts/benchmark.py",
+    "scripts/recipes/",
+    "scripts/slurm/",
+)
 _FIRST_RUN = (
     "accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/pretrain_gpt2.py "
     "--recipe scripts/recipes/gpt2_tiny.yaml --output_dir runs/tiny"
@@ -29,6 +37,7 @@ class Init:
     folder: Path = argument("Destination, created if needed. Default: the current folder.", Path())
     force: bool = flag(False, "Overwrite files that differ.")
     json: Path | None = flag(None, "Write the result there as JSON.")
+    all: bool = flag(False, "Also copy the research scripts, their plans and the examples.")
 
     def run(self) -> None:
         """Copy the files and report what was done."""
@@ -36,7 +45,9 @@ class Init:
             raise SettingsError(f"{str(self.folder)!r} is a file", "expected a folder", "name another path")
         result: dict[str, list[str]] = {"copied": [], "unchanged": [], "kept": []}
         for name, source in _bundled_files().items():
-            result[self._copy(source, self.folder / name)].append(name)
+            # A research script from an earlier init is still compared, and updated by --force.
+            if self.all or name.startswith(_ESSENTIAL) or (self.folder / name).exists():
+                result[self._copy(source, self.folder / name)].append(name)
         lines = [f"{self.folder}: " + ", ".join(f"{len(names)} {kind}" for kind, names in result.items())]
         lines += [f"Kept your version of {name} (--force overwrites it)." for name in result["kept"]]
         lines += ["Try:", f"  cd {shlex.quote(str(self.folder.absolute()))}", f"  {_FIRST_RUN}"]
