@@ -26,6 +26,13 @@ def page(width: int = 160) -> Console:
     return console if console.is_terminal else Console(width=max(width, console.width), highlight=False)
 
 
+def manual_page(name: str) -> Path:
+    """Return the path of a page of the manual, for messages. A wheel has the pages inside the package."""
+    package = Path(__file__).resolve().parent
+    installed = package / "_docs"
+    return (installed if installed.is_dir() else package.parent / "docs") / name
+
+
 def plain(value: Any) -> Any:
     """A result as JSON has it: a number that is not finite becomes null, since JSON knows none."""
     if isinstance(value, Mapping):

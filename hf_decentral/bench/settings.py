@@ -187,7 +187,7 @@ class Benchmark(Settings):
         "Ways to train: none (no communication; always measured), ddp (default bucket), ddp:4mb, ddp_tuned "
         "(the best of some buckets, found first), ddp_fp16, ddp_bf16, hsdp, ddp_powersgd, post_local_sgd, "
         "decent_dp:TOPOLOGY, allreduce+int8 (or int4, int2, int1), and any topology of this package, with "
-        "+AVERAGING, +whole, +fsdp behind it if wanted: aer,'every(8, ring)',aer+int4 (docs/benchmark.md).",
+        "+AVERAGING, +whole, +fsdp behind it if wanted: aer,'every(8, ring)',aer+int4.",
         metavar="LIST",
     )
     blocks: int = _flag(9, "Blocks of each variant; they alternate.")

@@ -14,7 +14,7 @@ Event = dict[str, Any]
 
 
 def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
-    """Return what the drill writes as JSON; docs/fault_tolerance.md explains the fields."""
+    """Return what the drill writes as JSON; docs/architecture.md explains the fields."""
     reports = [event for event in events if event["event"] == "step"]
     by_step: dict[int, list[Event]] = defaultdict(list)
     for event in events:
