@@ -1,4 +1,4 @@
-# make demo   when does a GPT-2 reach All-Reduce's loss on a slow network, in bf16, in 4 bits, with AccumAdam? Table and plot
+# make demo   a small GPT-2 on a slow network, the same time for All-Reduce, bf16, 4 bits and gossip: table and plot
 # make test   everything that is checked before a change lands
 # make soak   5 hosts train for 20 minutes through 50 random faults
 #
@@ -7,6 +7,8 @@
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
+# Stamps of the two installations: what the demo needs, and that with the test extras.
+BASIC  := $(VENV)/basic
 READY  := $(VENV)/ready
 # Tests side by side, more than there are cores: many of them wait for workers.
 LANES  ?= 4
@@ -18,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo test soak install clean
 
-demo: install
+demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
 
 test: install
@@ -33,10 +35,15 @@ soak: install
 
 install: $(READY)
 
+$(BASIC): pyproject.toml constraints.txt
+	$(PYTHON) -m venv $(VENV)
+	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[report]'
+	touch $(BASIC)
+
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[test,report]'
-	touch $(READY)
+	touch $(BASIC) $(READY)
 
 clean:
 	rm -rf $(VENV) build dist runs .pytest_cache .mypy_cache .ruff_cache .hypothesis
