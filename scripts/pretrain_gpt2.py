@@ -42,6 +42,7 @@ from hf_decentral.experiments.run_folder import (
     mark_unfinished,
     slot_folder,
 )
+from hf_decentral.experiments.run_length import RunLength
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.devices import use_cpu
 from hf_decentral.plugin.distance import estimate_distance
@@ -78,6 +79,8 @@ class Settings:
     bias: bool = option("Train biases. Without, they are zero and stay zero.", True)
     dropout: float = option("Dropout everywhere.", 0.0)
     max_steps: int = option("Optimizer steps.", 200)
+    max_seconds: float | None = option("Train this long: --max_steps and --eval_every are scaled to fit.")
+    assumed_link: str = option("Count the sent bytes at this rate, as 50mbit, towards --max_seconds.", "none")
     batch_size: int = option("Contexts in a micro-batch of one worker.", 8)
     gradient_accumulation_steps: int = option(
         "Micro-batches in a step; default: 1, or as the global batch needs."
@@ -146,6 +149,8 @@ def check(s: Settings) -> None:
             raise out_of_range(
                 f"--{name}", getattr(s, name), "0 to below 1", "correct the flag or the recipe"
             )
+    if s.max_seconds is not None and not 0 < s.max_seconds < math.inf:
+        raise out_of_range("--max_seconds", s.max_seconds, "a number above 0", "correct it or leave it out")
     if s.n_embd % s.n_head:
         raise out_of_range("--n_embd", s.n_embd, f"a multiple of --n_head {s.n_head}", "change one of them")
     if s.mixed_precision is not None and s.mixed_precision not in PrecisionType.list():
@@ -199,6 +204,7 @@ class Run:
     held_out: list[torch.Tensor]  # this worker's part of the validation contexts
     tokenizer: Any
     meter: Meter
+    length: RunLength
     identity: dict[str, str]  # of model, tokenizer and data
     step: int = 0
     other_steps: int = 0  # with a lighthouse, the sum of the steps that the other live hosts took
@@ -211,11 +217,12 @@ class Run:
 
     def state_dict(self) -> dict[str, Any]:
         """What each worker saves besides its replica, its optimizer and its scheduler."""
-        steps = {"step": self.step, "other_steps": self.other_steps}
+        steps = {"step": self.step, "other_steps": self.other_steps, "length": self.length.state_dict()}
         return {**steps, "batches": self.batches.state_dict(), **self.meter.totals()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.step, self.other_steps = state["step"], state.get("other_steps", 0)
+        self.length.load_state_dict(state.get("length", {}), self.step)
         self.meter.resume(state)
         self.meter.start(self.step)
         self.batches.load_state_dict(state["batches"])
@@ -235,6 +242,10 @@ def connect(s: Settings) -> DecentralizedPlugin:
         join_timeout=s.join_timeout,
     )
     if plugin.settings.lighthouse:  # each host keeps its own log and checkpoints, and may be restarted
+        if s.max_seconds:
+            raise out_of_range(
+                "--max_seconds", s.max_seconds, "no time limit with a lighthouse", "leave it out"
+            )
         s.output_dir = slot_folder(s.output_dir, plugin.settings.slot)
         s.resume, s.auto_resume = False, True
     trackers = [] if s.report_to == "none" else s.report_to.split(",")
@@ -254,6 +265,7 @@ def connect(s: Settings) -> DecentralizedPlugin:
 
 def begin(s: Settings) -> Run:
     """Make everything, in the order that Accelerate needs."""
+    length = RunLength(s.max_steps, s.eval_every, s.max_seconds, s.assumed_link)
     plugin = connect(s)
     accelerator = plugin.accelerator
     readers = plugin.processes * (plugin.settings.slots or 1)
@@ -281,12 +293,13 @@ def begin(s: Settings) -> Run:
     optimizer = plugin.optimizer(model, s.optim, **rates, betas=betas)  # (*)
     warmup, min_lr = min(s.warmup_steps, s.max_steps // 2), s.lr / 10 if s.min_lr is None else s.min_lr
     scheduler = get_cosine_with_min_lr_schedule_with_warmup(optimizer, warmup, s.max_steps, min_lr=min_lr)
+    length.fit(scheduler, warmup)
     # The batches are not prepared: each worker reads its own part already.
     prepared = accelerator.prepare(model, optimizer, scheduler)
     accelerator.init_trackers("logs", config={k: v for k, v in asdict(s).items() if v is not None})
     return Run(
         s, accelerator, plugin, folder, *prepared, batches, mean_batch, held_out, data.tokenizer,
-        Meter(plugin), about,
+        Meter(plugin), length, about,
     )  # fmt: skip
 
 
@@ -310,20 +323,20 @@ def train_step(run: Run) -> torch.Tensor:
 
 
 def train(run: Run) -> dict[str, Any]:
-    """Train up to --max_steps; gives back the last line of metrics.jsonl."""
-    s, accelerator = run.settings, run.accelerator
+    """Train to the end of the run; return the last line of metrics.jsonl."""
+    s, accelerator, length = run.settings, run.accelerator, run.length
     line = run.folder.begin_log(run.step)
-    if accelerator.is_main_process and run.step < s.max_steps:
+    if accelerator.is_main_process and run.step < length.total:
         mark_unfinished(run.folder.output)
     # In a file a bar would be one long line: it gets a short one now and then.
     line_look = {"bar_format": "{n_fmt} of {total_fmt} steps, {remaining} left{postfix}\n", "mininterval": 20}
     look = {} if sys.stderr.isatty() else line_look | {"maxinterval": 60}
     bar = tqdm(
-        total=s.max_steps, initial=run.step, disable=not accelerator.is_main_process, unit="step", **look
+        total=length.total, initial=run.step, disable=not accelerator.is_main_process, unit="step", **look
     )
     losses: list[torch.Tensor] = []
     run.meter.start(run.step)
-    for done in run.plugin.steps(s.max_steps, run.step, run.same):
+    for done in length.steps(run.plugin, run.step, run.same):
         step = done + 1
         losses.append(train_step(run))
         if s.average_every and step % s.average_every == 0 and run.plugin.gossips:
@@ -331,8 +344,10 @@ def train(run: Run) -> dict[str, Any]:
             run.meter.count_mean(run.model)
         run.step = step
         run.other_steps += live_hosts(run) - 1
+        length.update(step, run.meter, run.plugin.gather)
+        bar.total = length.total
         bar.update(step - bar.n)
-        evaluated = step == s.max_steps or (s.eval_every > 0 and step % s.eval_every == 0)
+        evaluated = length.validates(step)
         logged, saved = evaluated or step % s.log_every == 0, s.save_every > 0 and step % s.save_every == 0
         if paused := evaluated or saved:
             run.meter.stop(step)
@@ -347,7 +362,7 @@ def train(run: Run) -> dict[str, Any]:
             run.folder.save(step)
         if paused:
             run.meter.start(step)
-        if step < s.max_steps:
+        if step < length.total:
             run.plugin.exit_if_preempted(lambda: save_last(run, bar))
     bar.close()
     accelerator.wait_for_everyone()
@@ -382,6 +397,8 @@ def measure(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
         "tokens_per_second": float(step_tokens * live_hosts(run)) * run.meter.steps_per_second,
         "consensus_distance": estimate_distance(plugin),
     }
+    if s.max_seconds:
+        line["planned_steps"] = run.length.total
     if evaluated:
         with plugin.averaged(run.model):  # (*)
             line["val_loss"] = evaluate(run)

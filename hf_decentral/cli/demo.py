@@ -15,28 +15,31 @@ from hf_decentral.files import page
 __all__ = ["Demo", "find", "steps_done"]
 
 _TINY = TASKS["gpt2"].sizes["tiny"]
+SECONDS = 50
 
 
 @dataclass(frozen=True)
 class Demo:
     """Train a small GPT-2 on a slow network with All-Reduce, DDP's bf16 hook, All-Reduce in 4 bits, and
-    AccumAdam on aer. When does each reach All-Reduce's loss?
+    gossip (AccumAdam on aer). Each gets the same time: how low does its loss get?
 
     The network is emulated with iproute2, as root or in a user namespace. Where neither is allowed, times are
     computed from the counted bytes and labelled so.
     """
 
-    steps: int = flag(_TINY.flags["max_steps"], "Optimizer steps of each run.")
+    steps: int | None = flag(None, "Give each run this many optimizer steps, instead of the same time.")
     workers: int = flag(_TINY.workers, "Workers of each run, all on this machine.")
-    link: str = flag("200mbit", "Rate of each worker's emulated network link; none: loopback.")
+    link: str = flag("50mbit", "Rate of each worker's emulated network link; none: loopback.")
     seed: int = flag(0, "Seed of weights and data, the same in all runs.")
     output_dir: Path = flag(Path("runs/demo"), "Where everything is written.")
     json: Path | None = flag(None, "Write the result there as JSON.")
     variants: str = flag(",".join(_TINY.variants), VARIANTS_HELP)
+    seconds: float | None = flag(None, f"Training time of each run; default: {SECONDS}.")
 
     def run(self) -> None:
         """Train all variants from the start, and compare them."""
-        experiment = Reproduce("gpt2", **vars(self)).experiment()
+        default = {"seconds": SECONDS} if self.steps is None and self.seconds is None else {}
+        experiment = Reproduce("gpt2", **vars(self) | default).experiment()
         Runner(
             experiment, page(), self.output_dir / "demo.png", self.json, reuse=False, with_paper=False
         ).run()

@@ -20,6 +20,10 @@ VARIANTS_HELP = (
     "What to compare, by commas, the baseline first: TOPOLOGY or TOPOLOGY+AVERAGING, such as aer+int8, or "
     f"{', '.join(catalog.VARIANTS)}."
 )
+SIZE_HELP = (
+    "tiny: minutes, on bundled data; small: on your --data; long (gpt2): the paper's comparison on a very "
+    "small model and your --data; paper: on a cluster."
+)
 
 
 @dataclass(frozen=True)
@@ -32,7 +36,7 @@ class Reproduce:
 
     task: str = argument("gpt2 or translation.")
     script_flags: list[str] | None = argument("After --: flags of the training script, for all runs.", None)
-    size: str = flag("tiny", "tiny: minutes, on bundled data; small: on your --data; paper: on a cluster.")
+    size: str = flag("tiny", SIZE_HELP)
     variants: str | None = flag(None, VARIANTS_HELP)
     seeds: int = flag(1, "Runs of each variant.")
     seed: int = flag(0, "The first seed.")
@@ -40,6 +44,7 @@ class Reproduce:
     model: str | None = flag(None, "The translation model to fine-tune, by name or folder.")
     recipe: Path | None = flag(None, "A recipe of your own, instead of the size's.")
     steps: int | None = flag(None, "Optimizer steps of each run; default: the size's.")
+    seconds: float | None = flag(None, "Instead of equal steps, train each run this long (gpt2 only).")
     set: list[str] | None = flag(None, "A script flag for one variant, as aer:lr=1e-3; repeatable.")
     workers: int | None = flag(None, "Workers over all hosts; default: the size's.")
     hosts: int | None = flag(None, "Real machines; default: 1, and 4 for --size paper.")
@@ -82,6 +87,7 @@ class Reproduce:
             recipe=self.recipe,
             flags=self._shared_flags(),
             variant_flags=self._variant_flags(),
+            seconds=self.seconds,
         )
 
     def _shared_flags(self) -> dict[str, Any]:

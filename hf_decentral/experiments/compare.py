@@ -1,14 +1,20 @@
-"""Compare runs with a baseline: the time to its loss, and whether the runs are comparable at all."""
+"""Compare runs with a baseline: their final losses and times, and whether they are comparable at all."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from statistics import fmean
 from typing import Any
 
 from hf_decentral.experiments.results import Finished, Method, as_methods
+from hf_decentral.timing.units import MODELS
 
 TIME_TO_LOSS = "seconds_to_baseline_loss"
+LEVEL = 0.005
+"""Losses this close to the baseline's are level: equally good methods differ by up to 0.4 % between seeds."""
+_SAME_TIME = 0.05  # repeated runs differ by this much
+# The paper's GPT-2: its parameters, and a step of gossip on its A100s, which is almost all computing.
+_GPT2_PARAMETERS, _GPT2_STEP_SECONDS = MODELS["gpt2"], 0.18
 
 # What stands in for `identity` in the summaries of earlier releases.
 _IDENTIFYING_SETTINGS = {
@@ -55,48 +61,91 @@ def compare(runs: Sequence[Finished | Method]) -> None:
             run.summary[TIME_TO_LOSS] = None if target is None else time_to_loss(*curve, target)
 
 
+def loss_gap(method: Method, baseline: Method) -> float | None:
+    """Return the final loss above the baseline's, as a share of it; None if one is missing or not finite."""
+    loss, target = method.mean("val_loss"), baseline.mean("val_loss")
+    return None if loss is None or not target else loss / target - 1
+
+
+def is_level(method: Method, baseline: Method) -> bool:
+    """Return whether the gap is within `LEVEL`, or its sign depends on the seed."""
+    gap, gaps = loss_gap(method, baseline), _gaps_by_seed(method, baseline)
+    return gap is not None and (abs(gap) <= LEVEL or min(gaps) < 0 < max(gaps))
+
+
+def _gaps_by_seed(method: Method, baseline: Method) -> list[float]:
+    pairs = zip(method.values("val_loss"), baseline.values("val_loss"), strict=False)
+    return [loss / target - 1 for loss, target in pairs if target]
+
+
 def verdict(runs: Sequence[Finished | Method]) -> list[str]:
-    """Say when each method reached the baseline's loss, the fastest first. Call :func:`compare` before."""
+    """Compare the final loss and the time of each method with the baseline's; the best method comes first.
+
+    Only finished runs are compared. Midway a long schedule passes a short one's final loss early, which would
+    flatter it.
+    """
     baseline, *others = as_methods(runs)
-    others.sort(key=lambda method: (method.mean(TIME_TO_LOSS) is None, method.mean(TIME_TO_LOSS) or 0))
-    return [f"{method.label} {_outcome(method, baseline)}" for method in others if method.runs[0].trained]
+
+    def rank(method: Method) -> tuple[float, float]:
+        gap = 0 if is_level(method, baseline) else loss_gap(method, baseline)
+        return math.inf if gap is None else gap, method.mean("seconds") or 0
+
+    trained = [method for method in others if method.runs[0].trained]
+    return [f"{method.label} {_outcome(method, baseline)}" for method in sorted(trained, key=rank)]
 
 
-def _duration(seconds: float) -> str:
-    return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
+def duration(seconds: float) -> str:
+    """Format a training time."""
+    return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:,.0f} s"
 
 
 def _outcome(method: Method, baseline: Method) -> str:
-    name, own, seconds = baseline.label, baseline.mean(TIME_TO_LOSS), method.mean(TIME_TO_LOSS)
-    if seconds is not None and own is not None:
-        rest = f"instead of {_duration(own)}" if seconds < own else f"and {name} itself in {_duration(own)}"
-        return f"reaches {name}'s loss in {_duration(seconds)} {rest}"
-    loss, target = method.mean("val_loss"), baseline.mean("val_loss")
-    if loss is None or not target:
+    name, gap = baseline.label, loss_gap(method, baseline)
+    if gap is None:
         return f"cannot be compared with {name}: a loss is not finite, or was not measured"
-    percent = 100 * abs(loss / target - 1)
-    gap = f"{percent:{'.1f' if percent >= 0.1 else '.1g'}} % {'above' if loss > target else 'below'}"
-    if own is None or not method.runs[0].metrics:
-        return f"ends {'at' if loss == target else gap} {name}'s loss"
-    if reached := len(method.values(TIME_TO_LOSS)):
-        return f"reaches {name}'s loss with {reached} of {len(method.runs)} seeds: on average it ends {gap}"
-    return f"does not reach {name}'s loss: it ends {gap}{_at_own_loss(method, baseline)}"
+    if not is_level(method, baseline):
+        quality = f"{100 * abs(gap):.1f} % {'above' if gap > 0 else 'below'} {name}'s loss"
+    elif abs(gap) <= LEVEL:
+        quality = f"level with {name} ({100 * gap:+.2f} % in loss)"
+    else:
+        gaps = _gaps_by_seed(method, baseline)
+        spread = f"{100 * min(gaps):+.1f} to {100 * max(gaps):+.1f} % in loss"
+        quality = f"level with {name} within the scatter of {len(gaps)} seeds ({spread})"
+    return f"ends {quality}{_cost(method, baseline)}"
 
 
-def _at_own_loss(method: Method, baseline: Method) -> str:
-    """Compare the times to a method's last loss: one that misses the target narrowly may still be faster."""
-    own, others = [], []
-    for run, base in zip(method.runs, baseline.runs, strict=False):
-        if (loss := target_loss(run)) is None:
-            return ""
-        seconds = time_to_loss(*run.points("seconds", "val_loss"), loss)
-        base_seconds = time_to_loss(*base.points("seconds", "val_loss"), loss)
-        if seconds is None or base_seconds is None:
-            return ""
-        own.append(seconds)
-        others.append(base_seconds)
-    needs, base_needs = _duration(fmean(own)), _duration(fmean(others))
-    return f". It needs {needs} for that loss, and {baseline.label} {base_needs}"
+def _cost(method: Method, baseline: Method) -> str:
+    """Describe the time, and the steps where they differ from the baseline's."""
+    seconds, base_seconds = method.mean("seconds"), baseline.mean("seconds")
+    steps, base_steps = method.mean("steps"), baseline.mean("steps")
+    text = ""
+    if seconds and base_seconds:
+        same = math.isclose(seconds, base_seconds, rel_tol=_SAME_TIME)
+        text = " in the same time" if same else f" in {duration(seconds)} instead of {duration(base_seconds)}"
+    if steps and base_steps and steps != base_steps:
+        text += f", with {steps:,.0f} steps instead of {base_steps:,.0f}"
+    return text
+
+
+def similar_cluster(baseline: Method, bits_per_second: float) -> str | None:
+    """Say on which real link GPT-2 124M would spend the same share of a DDP step on its transfer.
+
+    Returns:
+        None unless the baseline is plain All-Reduce, and both the link and computing matter in its step.
+    """
+    sent, seconds = baseline.mean("sent_bytes"), baseline.mean("seconds")
+    workers = baseline.runs[0].get("workers")
+    if baseline.runs[0].communication != "allreduce" or not (sent and seconds and workers):
+        return None
+    share = 8 * sent / bits_per_second / seconds
+    if not 0.05 < share < 0.95:
+        return None
+    bits = 2 * (workers - 1) / workers * 32 * _GPT2_PARAMETERS  # a ring All-Reduce in float32
+    gigabits = float(f"{bits / (_GPT2_STEP_SECONDS * share / (1 - share)) / 1e9:.2g}")
+    return (
+        f"All-Reduce's transfer takes {100 * share:.0f} % of its time here, about as for GPT-2 124M "
+        f"on {workers} machines with one A100 each at {gigabits:g} Gbit/s"
+    )
 
 
 def mismatches(baseline: Finished, run: Finished) -> list[str]:

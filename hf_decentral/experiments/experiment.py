@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -22,6 +23,8 @@ _RESERVED = {
     "averaging": "--variants",
     "seed": "--seed and --seeds",
     "output_dir": "--output-dir",
+    "max_seconds": "--seconds",
+    "assumed_link": "--link",
     "recipe": "--recipe",
     "resume": "the same --output-dir",
     "resume_from_checkpoint": "the same --output-dir",
@@ -47,6 +50,7 @@ class Experiment:
         recipe: a file that replaces the size's recipe.
         flags: for the script in all runs.
         variant_flags: for the script in the runs of one variant.
+        seconds: the training time of every run; None gives all the same steps instead.
     """
 
     task: str
@@ -60,8 +64,10 @@ class Experiment:
     recipe: Path | None = None
     flags: Flags = field(default_factory=dict)
     variant_flags: Mapping[str, Flags] = field(default_factory=dict)
+    seconds: float | None = None
 
     def __post_init__(self) -> None:
+        self._check_seconds()
         if bits_per_second(self.link) and self.hosts > 1:
             raise out_of_range("--link", self.link, "no emulated link between real hosts", "add --hosts 1")
         if self.workers % self.hosts:
@@ -82,6 +88,20 @@ class Experiment:
             expected = "'untouched' only for translation, and after the baseline"
             raise out_of_range("--variants", ",".join(self.variants), expected, "move it or leave it out")
         self._check_data({**self.recipe_values, **self.flags})
+
+    def _check_seconds(self) -> None:
+        if self.seconds is None:
+            return
+        if not 0 < self.seconds < math.inf:
+            raise out_of_range("--seconds", self.seconds, "a number above 0", "give the time of each run")
+        if self.task != "gpt2":
+            raise out_of_range("--seconds", self.seconds, "it only for gpt2", "give --steps instead")
+        if any("max_steps" in flags for flags in (self.flags, *self.variant_flags.values())):
+            raise SettingsError(
+                "both --seconds and a number of steps were given",
+                "the runs get either the same time or the same steps",
+                "leave one of them out",
+            )
 
     def _check_data(self, values: Flags) -> None:
         if values.get("train_file") and not values.get("validation_file"):
@@ -114,14 +134,22 @@ class Experiment:
 
         return read(self.recipe_file, "--recipe")
 
-    def jobs(self) -> list[Job]:
-        """Return the runs in order: all variants with one seed, then with the next."""
+    def jobs(self, computed: bool = False) -> list[Job]:
+        """Return the runs in order: all variants with one seed, then with the next.
+
+        Args:
+            computed: the link is not emulated, so a time limit must count the bytes at its rate.
+        """
         jobs = []
+        limit: Flags = {}
+        if self.seconds is not None:
+            limit = {"max_seconds": self.seconds, **({"assumed_link": self.link} if computed else {})}
         for number, seed in enumerate(self.seeds):
             for name in self.variants:
                 folder = re.sub(r"[^\w.]", "_", name) + (f"-seed{seed}" if number else "")
                 if number == 0 or catalog.variant(name).trains:
-                    jobs.append(Job(name, self.output_dir / folder, {**self._flags(name), "seed": seed}))
+                    flags = {**self._flags(name), **limit, "seed": seed}
+                    jobs.append(Job(name, self.output_dir / folder, flags))
         return jobs
 
     def _flags(self, name: str) -> dict[str, Any]:

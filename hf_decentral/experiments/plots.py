@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from hf_decentral import pictures
-from hf_decentral.experiments.compare import target_loss, verdict
+from hf_decentral.experiments.compare import duration, target_loss, verdict
 from hf_decentral.experiments.results import Finished, Method, as_methods
 from hf_decentral.experiments.tables import ROWS, cell
 
@@ -29,7 +30,7 @@ def plot(runs: Sequence[Finished | Method], path: Path, about: str = "", compute
     methods = as_methods(runs)
     styles = _styles(methods)
     scores = [key for key in ("bleu", "meteor") if any(method.values(key) for method in methods)]
-    figure = pictures.figure(12, 5.6 if scores else 4.8)
+    figure = pictures.figure(12, 5.6 if scores else 5.2)
     axes = figure.subplot_mosaic([["seconds", key] for key in scores or ["tokens"]], width_ratios=(2, 1))
     by_seconds = axes["seconds"]
     lines = _curves(by_seconds, "seconds", methods, styles)
@@ -38,14 +39,16 @@ def plot(runs: Sequence[Finished | Method], path: Path, about: str = "", compute
             by_seconds.axhline(target, color=styles[0]["color"], linewidth=0.8, linestyle=":")
     xlabel = "seconds of training" + (" (computed)" if computed else "")
     by_seconds.set(xlabel=xlabel, ylabel="validation loss", xlim=(0, 1.04 * by_seconds.get_xlim()[1]))
-    pictures.label_ends(by_seconds, lines)
+    pictures.label_ends(by_seconds, lines, size=10)
     for key in scores:
         _bars(axes[key], key, methods, styles)
     if not scores:
         _curves(axes["tokens"], "tokens", methods, styles)
-        axes["tokens"].set(xlabel="tokens", title="the same per token")
+        by_seconds.set(title="loss over time")
+        axes["tokens"].set(xlabel="tokens", title="loss per token")
         axes["tokens"].ticklabel_format(axis="x", style="sci", scilimits=(0, 5))
-    figure.suptitle("\n".join(filter(None, [*verdict(methods)[:1], about])), parse_math=False)
+    figure.suptitle(textwrap.fill("".join(verdict(methods)[:1]), 110), fontweight="bold", parse_math=False)
+    figure.supxlabel(about, fontsize=10, color="0.3", parse_math=False)
     pictures.save(figure, path)
 
 
@@ -66,10 +69,20 @@ def _curves(axes: Any, x: str, methods: Sequence[Method], styles: Sequence[Style
         for number, run in enumerate(method.runs):
             logged = run if run.metrics else run._replace(metrics=[run.summary])
             points = logged.points(x, "val_loss")
-            (line,) = axes.plot(*points, marker=".", label=method.label, alpha=0.4 if number else 1, **style)
+            (line,) = axes.plot(
+                *points, marker=".", label=_label(method), alpha=0.4 if number else 1, **style
+            )
             if number == 0:
                 first_lines.append(line)
     return first_lines
+
+
+def _label(method: Method) -> str:
+    """Name a curve, with its final loss and time."""
+    loss, seconds = method.mean("val_loss"), method.mean("seconds")
+    if loss is None or not seconds or not method.runs[0].trained:
+        return method.label
+    return f"{method.label}: {loss:.3f} in {duration(seconds)}"
 
 
 def _bars(axes: Any, key: str, methods: Sequence[Method], styles: Sequence[Style]) -> None:

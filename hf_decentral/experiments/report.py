@@ -13,7 +13,7 @@ from rich.console import Console
 
 from hf_decentral.errors import DataError
 from hf_decentral.experiments import paper, plots, tables
-from hf_decentral.experiments.compare import add_transfer_time, compare, mismatches, verdict
+from hf_decentral.experiments.compare import add_transfer_time, compare, mismatches, similar_cluster, verdict
 from hf_decentral.experiments.results import Method, read_run
 from hf_decentral.experiments.significance import RESAMPLES, add_p_values
 from hf_decentral.files import write_json
@@ -34,6 +34,7 @@ class Comparison:
         computed_link: the link for which times were computed from bytes; None if they are measured.
         about: what the runs have in common.
         with_paper: whether the published figures are shown.
+        link: the emulated or assumed rate of each worker's link.
     """
 
     methods: list[Method]
@@ -42,12 +43,21 @@ class Comparison:
     computed_link: str | None = None
     about: str = ""
     with_paper: bool = False
+    link: str = "none"
+
+    @property
+    def similar_cluster(self) -> str | None:
+        """The real cluster that the link resembles, as a sentence."""
+        rate = bits_per_second(self.link)
+        return similar_cluster(self.methods[0], rate) if rate else None
 
     def show(self, console: Console) -> None:
         """Print tables, conclusions and warnings."""
         computed = self.computed_link is not None
         console.print(tables.table(self.methods, computed))
         lines = verdict(self.methods)
+        if self.similar_cluster:
+            lines.append(self.similar_cluster)
         if any(method.values("bleu_p_value") for method in self.methods):
             lines.append(f"p: paired bootstrap, {RESAMPLES:,} resamples, per seed; below 0.05 is significant")
         if computed:
@@ -65,7 +75,9 @@ class Comparison:
 
     def plot(self, path: Path) -> None:
         """Draw the comparison into a file."""
-        about = "Warning: these runs differ in model, tokenizer or data" if self.mismatches else self.about
+        about = "\n".join(filter(None, (self.about, self.similar_cluster)))
+        if self.mismatches:
+            about = "Warning: these runs differ in model, tokenizer or data"
         plots.plot(self.methods, path, about, computed=self.computed_link is not None)
 
     def as_dict(self) -> dict[str, Any]:
@@ -73,6 +85,8 @@ class Comparison:
         content: dict[str, Any] = {
             "about": self.about,
             "times": "computed" if self.computed_link else "measured",
+            "verdict": verdict(self.methods),
+            "similar_cluster": self.similar_cluster,
             "warnings": [*self.mismatches, *self.notes],
             "methods": [_statistics(method) for method in self.methods],
             "runs": [run.summary for method in self.methods for run in method.runs],
@@ -111,16 +125,21 @@ def compare_groups(groups: Sequence[Group], computed_link: str | None = None) ->
             different += mismatches(baseline, run)
             if run.get("bleu") is not None and baseline.get("bleu") is not None:
                 notes += add_p_values(run, folder, baseline_folder)
+    scored = [run for method in methods for run in method.runs if run.get("bleu") is not None]
+    if lacking := ", ".join(dict.fromkeys(run.label for run in scored if run.get("meteor") is None)):
+        notes.append(
+            f"METEOR is missing for {lacking}: no WordNet was found (python -m nltk.downloader wordnet)"
+        )
     return Comparison(methods, list(dict.fromkeys(different)), list(dict.fromkeys(notes)), computed_link)
 
 
 def write_index(
-    folder: Path, groups: Sequence[Group], *, about: str, computed_link: str | None, with_paper: bool
+    folder: Path, groups: Sequence[Group], *, about: str, link: str, computed: bool, with_paper: bool
 ) -> None:
     """Record which subfolders are the seeds of which method, for :func:`load`."""
     methods = [{"label": label, "runs": [run.name for run in runs]} for label, runs in groups]
-    index = {"about": about, "computed_link": computed_link, "with_paper": with_paper, "methods": methods}
-    write_json(folder / INDEX, index)
+    links = {"link": link, "computed_link": link if computed else None}
+    write_json(folder / INDEX, {"about": about, **links, "with_paper": with_paper, "methods": methods})
 
 
 def load(folders: Sequence[Path]) -> Comparison:
@@ -149,4 +168,5 @@ def _load_experiment(folder: Path) -> Comparison:
         ) from error
     comparison = compare_groups(groups, link)
     comparison.about, comparison.with_paper = about, with_paper
+    comparison.link = index.get("link", link or "none")  # earlier releases recorded only a computed link
     return comparison

@@ -102,10 +102,15 @@ def read_run(folder: Path, label: str | None = None) -> Finished:
         ) from error
 
 
-def steps_done(folder: Path) -> int:
-    """Return the last step in the metrics.jsonl of a run that may still be training."""
+def last_metrics(folder: Path) -> dict[str, Any]:
+    """Return the last line of the metrics.jsonl of a run that may still be training."""
     try:
         lines = (folder / "metrics.jsonl").read_text(encoding="utf-8").splitlines()
-        return int(json.loads(lines[-1])["step"])
-    except (OSError, ValueError, KeyError, IndexError):
-        return 0  # not started, or a half-written line
+        return dict(json.loads(lines[-1]))
+    except (OSError, ValueError, IndexError):
+        return {}  # not started, or a half-written line
+
+
+def steps_done(folder: Path) -> int:
+    """Return the last step that such a run has logged."""
+    return int(last_metrics(folder).get("step", 0))

@@ -20,8 +20,9 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.experiments import catalog, launchers, report
 from hf_decentral.experiments.experiment import Experiment
 from hf_decentral.experiments.launchers import LocalLauncher
-from hf_decentral.experiments.results import read_run, steps_done
+from hf_decentral.experiments.results import last_metrics, read_run
 from hf_decentral.experiments.resume import LOG, RunState
+from hf_decentral.text.metrics import wordnet_warning
 
 COMMANDS = "commands.sh"
 POLL_SECONDS = 0.5
@@ -57,14 +58,15 @@ class Runner:
         link = self.experiment.link
         with ended_in_order(), ExitStack() as stack:
             launcher = self._launcher(stack)
-            computed_link = link if link != "none" and launcher.emulated is None else None
-            about = self._about(launcher.platform) + (f", times computed for {link}" if computed_link else "")
+            computed = self._is_computed(launcher)
+            about = self._about(launcher.platform) + (f", times computed for {link}" if computed else "")
             self._say(about)
-            pending = self._pending(launcher.platform)
+            pending = self._pending(launcher.platform, computed)
+            self._warn_of_wordnet(pending)
             self._preflight(pending, offline=launcher.emulated is not None)
             for state in pending:
                 self._train(state, launcher)
-        self._report(about, computed_link)
+        self._report(about, computed)
 
     def dry_run(self) -> None:
         """Print the commands of the unfinished runs, and write nothing."""
@@ -77,7 +79,7 @@ class Runner:
             self._say(f"# {self._about(launcher.platform)}")
             if launcher.emulated is not None:
                 self._say("# Each command is started once per emulated host, with torchrun's variables.")
-            for state in self._pending(launcher.platform):
+            for state in self._pending(launcher.platform, self._is_computed(launcher)):
                 self._say(shlex.join(launcher.command(self._script(state))))
 
     def _say(self, text: str) -> None:
@@ -93,6 +95,16 @@ class Runner:
             copy = Path("scripts", name)
             if copy.is_file() and copy.read_bytes() != catalog.find("scripts", name).read_bytes():
                 self._say(f"# Your {copy} differs from the installed one and is not used; {instead}.")
+
+    def _warn_of_wordnet(self, pending: Sequence[RunState]) -> None:
+        if pending and self.experiment.task == "translation":
+            warning = wordnet_warning(pending[0].settings.get("wordnet"))
+            if warning:
+                self._say(f"# {warning}")
+
+    def _is_computed(self, launcher: LocalLauncher) -> bool:
+        """Return whether a link was asked for that cannot be emulated here."""
+        return self.experiment.link != "none" and launcher.emulated is None
 
     def _about(self, platform: str) -> str:
         return f"{self.experiment.recipe_file.stem}, {self.experiment.workers} workers on {platform}"
@@ -116,10 +128,10 @@ class Runner:
             self._say(f"# No network can be emulated here. {str(error).splitlines()[0]}")
             return LocalLauncher(workers)
 
-    def _pending(self, platform: str) -> list[RunState]:
+    def _pending(self, platform: str, computed: bool = False) -> list[RunState]:
         """Return the runs to train, having checked the folders of all."""
         pending = []
-        for job in self.experiment.jobs():
+        for job in self.experiment.jobs(computed):
             state = RunState(self.experiment, job, platform)
             if self.reuse and not self.overwrite:
                 state.check()
@@ -170,10 +182,10 @@ class Runner:
                 f"{script}\n# Saved as {path}. Afterwards repeat this command to continue or to report."
             )
         else:
-            self._report(self._about(self._cluster), None)
+            self._report(self._about(self._cluster), computed=False)
 
-    def _report(self, about: str, computed_link: str | None) -> None:
-        output, jobs = self.experiment.output_dir, self.experiment.jobs()
+    def _report(self, about: str, computed: bool) -> None:
+        output, jobs, link = self.experiment.output_dir, self.experiment.jobs(), self.experiment.link
         groups = []
         for name in self.experiment.variants:
             folders = [job.folder for job in jobs if job.variant == name]
@@ -182,7 +194,7 @@ class Runner:
                 (catalog.variant(name).label.replace("{optim}", _OPTIMIZERS.get(optim, optim)), folders)
             )
         report.write_index(
-            output, groups, about=about, computed_link=computed_link, with_paper=self.with_paper
+            output, groups, about=about, link=link, computed=computed, with_paper=self.with_paper
         )
         comparison = report.load([output])
         files.write_json(self.json, comparison.as_dict())
@@ -207,21 +219,29 @@ def _progress(console: Console, state: RunState) -> Iterator[None]:
     """Show a progress bar that follows the run's metrics.jsonl."""
     folder, steps = state.job.folder, state.settings.get("max_steps", "")
     name = TextColumn("{task.description:<22}", markup=False)
-    with Progress(name, BarColumn(), MofNCompleteColumn(), TimeElapsedColumn(), console=console) as progress:
-        counted = steps.isdigit() and catalog.variant(state.job.variant).trains
-        task = progress.add_task(folder.name, total=int(steps) if counted else None)
+    count = MofNCompleteColumn() if catalog.variant(state.job.variant).trains else TextColumn("evaluating")
+    with Progress(name, BarColumn(), count, TimeElapsedColumn(), console=console) as progress:
+        task = progress.add_task(folder.name, total=int(steps) if steps.isdigit() else None)
         with following(folder, partial(progress.update, task)):
             yield
 
 
 @contextmanager
 def following(folder: Path, update: Callable[..., None]) -> Iterator[None]:
-    """Call ``update(completed=steps)`` regularly while a run writes to this folder, and once afterwards."""
+    """Call ``update(completed=steps)`` regularly while a run writes to this folder, and once afterwards.
+
+    A run with a time limit also passes ``total``, its current estimate.
+    """
     ended = Event()
+
+    def poll() -> None:
+        line = last_metrics(folder)
+        total = {"total": line["planned_steps"]} if "planned_steps" in line else {}
+        update(completed=line.get("step", 0), **total)
 
     def watch() -> None:
         while not ended.wait(POLL_SECONDS):
-            update(completed=steps_done(folder))
+            poll()
 
     watcher = Thread(target=watch, daemon=True)
     watcher.start()
@@ -230,4 +250,4 @@ def following(folder: Path, update: Callable[..., None]) -> Iterator[None]:
     finally:
         ended.set()
         watcher.join()
-    update(completed=steps_done(folder))
+    poll()

@@ -56,7 +56,7 @@ def add_p_values(run: Finished, folder: Path, baseline_folder: Path) -> list[str
             baseline, system, references, tokenize[1] if tokenize else "13a"
         )
         if run.get("meteor") is None:
-            return [f"{run.label} has no METEOR: it ran without WordNet (python -m nltk.downloader wordnet)"]
+            return []
         wordnet = find_wordnet(run.get("wordnet")) or find_wordnet()
         scores = (
             [

@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from hf_decentral.experiments import paper
-from hf_decentral.experiments.compare import TIME_TO_LOSS
+from hf_decentral.experiments.compare import TIME_TO_LOSS, is_level, loss_gap
 from hf_decentral.experiments.results import Finished, Method, as_methods
 
 _MISSING = "–"
@@ -48,16 +48,14 @@ ROWS = {
     "seed": Row("seeds"),
 }
 _WITHOUT_TRAINING = ("bleu", "bleu_p_value", "meteor", "meteor_p_value", "val_loss", "steps")
-_TIMES = (TIME_TO_LOSS, "seconds", "step_seconds")
+_TIMES = ("seconds", "step_seconds")
 
 
 def cell(method: Method, key: str) -> str:
     """Format one value of a method, as mean ± standard deviation where seeds differ."""
     row, values, first = ROWS[key], method.values(key), method.runs[0]
-    if not first.trained and key not in _WITHOUT_TRAINING:
+    if not values or (not first.trained and key not in _WITHOUT_TRAINING):
         return _MISSING
-    if not values:
-        return "not reached" if key == TIME_TO_LOSS and first.metrics else _MISSING
     if not row.averaged:
         shown = values if key.endswith("p_value") else dict.fromkeys(values)
         return ", ".join(format(value, row.format) for value in shown)
@@ -85,12 +83,21 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
 def table(runs: Sequence[Finished | Method], computed: bool = False) -> Table:
     """Return a table with one column per method; ``computed`` marks its times as not measured."""
     methods = as_methods(runs)
-    rows = [
-        [_heading(key, computed), *(cell(method, key) for method in methods)]
-        for key in ROWS
-        if any(method.values(key) for method in methods)
-    ]
+    rows = []
+    for key in ROWS:
+        # The time to a loss is only in the JSON: a method as good as the baseline misses it every other time.
+        if key != TIME_TO_LOSS and any(method.values(key) for method in methods):
+            rows.append([_heading(key, computed), *(cell(method, key) for method in methods)])
+            if key == "val_loss" and len(methods) > 1:
+                rows.append(["  against the baseline", "", *(_gap(each, methods[0]) for each in methods[1:])])
     return _table(["", *(method.label for method in methods)], rows)
+
+
+def _gap(method: Method, baseline: Method) -> str:
+    gap = loss_gap(method, baseline)
+    if gap is None:
+        return _MISSING
+    return "level" if is_level(method, baseline) else f"{100 * gap:+.1f} %"
 
 
 def paper_table(methods: Sequence[Method], computed: bool = False) -> Table:

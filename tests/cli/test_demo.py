@@ -58,9 +58,9 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     size = ("--steps", "6", "--workers", "2")
     text = run_cli("demo", *size, "--output-dir", output, "--json", output / "demo.json")
     assert text.returncode == 0, text.stdout + text.stderr
-    assert "All-Reduce's loss" in text.stdout
+    assert "DDP bf16 hook ends level with All-Reduce" in text.stdout
     shaped = os.geteuid() == 0 and shutil.which("ip") and shutil.which("tc")
-    assert "network of 200mbit" in text.stdout or (not shaped and "Times are computed" in text.stdout)
+    assert "network of 50mbit" in text.stdout or (not shaped and "Times are computed" in text.stdout)
     assert "AccumAdamW on aer" in text.stdout
     return output
 
@@ -98,7 +98,7 @@ def test_all_runs_are_told_with_the_same_keys(finished: Path):
 def run(label: str, losses: list[float], **summary: Any) -> report.Finished:
     """A run that was validated every 10 seconds."""
     metrics = [{"seconds": 10.0 * k, "tokens": k, "val_loss": loss} for k, loss in enumerate(losses, 1)]
-    return report.Finished(label, {"val_loss": losses[-1], **summary}, metrics)
+    return report.Finished(label, {**metrics[-1], **summary}, metrics)
 
 
 @pytest.mark.parametrize(
@@ -109,21 +109,26 @@ def test_when_a_loss_was_reached(loss: float, seconds: float | None):
     assert report.time_to_loss(times, losses, loss) == seconds
 
 
-def test_the_verdict_says_who_was_sooner():
+def test_the_verdict_compares_finished_runs():
     runs = [
-        run("base", [6.0, 5.0, 4.0]),
+        run("base", [6.0, 5.0, 4.0], steps=3),
         run("late", [7.0, 6.0, 5.0, 4.0]),
-        run("never", [6.0, 5.0, 4.2]),
-        run("soon", [5.0, 3.0]),
+        run("worse", [6.0, 5.0, 4.2]),
+        run("level", [5.0, 4.0003]),
+        run("better", [3.9, 3.5, 3.0], steps=9),
     ]
     report.compare(runs)
-    assert [run.summary["seconds_to_baseline_loss"] for run in runs] == [30.0, 40.0, None, 15.0]
+    assert [run.summary["seconds_to_baseline_loss"] for run in runs] == [30.0, 40.0, None, None, 10.0]
     assert report.verdict(runs) == [
-        "soon reaches base's loss in 15 s instead of 30 s",
-        "late reaches base's loss in 40 s and base itself in 30 s",
-        "never does not reach base's loss: it ends 5.0 % above. It needs 30 s for that loss, and base 28 s",
+        "better ends 25.0 % below base's loss in the same time, with 9 steps instead of 3",
+        "level ends level with base (+0.01 % in loss) in 20 s instead of 30 s",
+        "late ends level with base (+0.00 % in loss) in 40 s instead of 30 s",
+        "worse ends 5.0 % above base's loss in the same time",
     ]
     assert report.verdict(runs[:1]) == []
+    assert [column._cells[1].plain for column in report.table(runs).columns] == [
+        *("  against the baseline", "", "level", "+5.0 %", "level", "-25.0 %")
+    ]
 
 
 def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -134,10 +139,12 @@ def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypa
     report.compare(runs)
     report.plot(runs, tmp_path / "a.png", "somewhere")
     (figure,) = drawn
-    assert figure.get_suptitle() == "one reaches base's loss in 19 s instead of 20 s\nsomewhere"
+    assert figure.get_suptitle() == "one ends 2.5 % below base's loss in the same time"
+    assert figure.get_supxlabel() == "somewhere"
     left, _ = figure.axes
     assert not figure.legends and left.get_legend() is None
-    assert [text.get_text() for text in left.texts] == ["one", "two", "base"]  # from below
+    labels = ["one: 3.900 in 20 s", "two: 3.900 in 20 s", "base: 4.000 in 20 s"]
+    assert [text.get_text() for text in left.texts] == labels  # from below
     figure.draw_without_rendering()
     boxes = [Text.get_window_extent(text) for text in left.texts]  # without the thread to the line
     assert all(box.x0 > left.get_window_extent().x1 for box in boxes)
@@ -203,10 +210,18 @@ def test_ctrl_c_leaves_no_process_behind(tmp_path: Path):
 
 
 def test_nonsense_is_refused(tmp_path: Path):
-    for flag in ("steps", "workers", "seed"):
+    for flag in ("steps", "seconds", "workers", "seed"):
         with pytest.raises(SettingsError, match=f"--{flag}"):
             demo.Demo(**{flag: -1}, output_dir=tmp_path / "never").run()
     assert not (tmp_path / "never").exists()
+
+
+def test_the_demo_gives_equal_time_unless_steps_are_named(monkeypatch: pytest.MonkeyPatch):
+    flags = []
+    monkeypatch.setattr(demo.Runner, "run", lambda self: flags.append(self.experiment.jobs()[0].flags))
+    for given in ({}, {"seconds": 7}, {"steps": 6}):
+        demo.Demo(**given).run()
+    assert [each.get("max_seconds") for each in flags] == [demo.SECONDS, 7, None]
 
 
 def test_files_are_found_in_a_clone_and_their_lack_is_told():

@@ -78,6 +78,12 @@ def test_flags_reach_their_runs_unchanged():
         ("gpt2 --set lr=1", "VARIANT:FLAG=VALUE"),
         ("gpt2 --set ring:lr=1", "unknown variant"),
         ("gpt2 -- --seed 3", "--seeds"),
+        ("gpt2 --seconds 0", "above 0"),
+        ("gpt2 --seconds nan", "above 0"),
+        ("gpt2 --seconds 5 --steps 5", "either the same time or the same steps"),
+        ("gpt2 --seconds 5 --set aer:max_steps=5", "either the same time or the same steps"),
+        ("gpt2 -- --max_seconds 5", "use --seconds"),
+        ("translation --seconds 5", "only for gpt2"),
         ("gpt2 --hosts 3 --workers 4", "multiple of --hosts"),
         ("gpt2 --size paper --link 1gbit", "real hosts"),
         ("gpt2 --recipe missing.yaml", "cannot be used"),
@@ -149,6 +155,22 @@ def test_without_iproute2_the_runs_fall_back_to_loopback(monkeypatch):
     monkeypatch.setattr(shutil, "which", lambda *args, **kwargs: None)
     output = reproduce("gpt2 --link 200mbit --dry-run")
     assert "No network can be emulated" in output and "accelerate.commands.launch" in output
+
+
+def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch):
+    monkeypatch.setattr(sys, "executable", PYTHON)
+    monkeypatch.setattr(shutil, "which", lambda *args, **kwargs: None)
+    # At this computed rate a step's bytes take minutes, so the speed of this machine does not matter.
+    same = (
+        "gpt2 --seconds 2700 --link 1kbit --workers 2 --variants allreduce,aer --output-dir out "
+        "-- --n_layer 1 --n_embd 16 --block_size 16 --tokenizer bpe:300 --eval_contexts 8"
+    )
+    # Two workers on aer exchange in every second step, and the 19th sends the tenth model.
+    assert "in the same time, with 19 steps instead of 10" in reproduce(same)
+    for run in json.loads(Path("out/report.json").read_text())["runs"]:
+        assert run["learning_rate"] == pytest.approx(run["settings"]["lr"] / 10, rel=0.25)
+    with pytest.raises(CheckpointError, match=r"max_seconds was 2700\.0 and is 9\.0"):
+        reproduce(same.replace("2700", "9"))
 
 
 def test_an_edited_recipe_from_init_is_not_ignored_silently():

@@ -71,8 +71,42 @@ def test_seeds_are_paired_and_a_miss_is_not_averaged_away(tmp_path):
         "values": [15, None],
     }
     assert verdict(comparison.methods) == [
-        "ours reaches base's loss with 1 of 2 seeds: on average it ends 10.0 % above"
+        "ours ends level with base within the scatter of 2 seeds (-25.0 to +80.0 % in loss) in the same time"
     ]
+
+
+def test_a_gap_that_every_seed_shows_is_not_level(tmp_path):
+    losses = {"base": (4.0, 5.0), "ours": (4.04, 5.05)}
+    groups = [(name, [gpt2(tmp_path / str(x), [x]) for x in each]) for name, each in losses.items()]
+    assert "ends 1.0 % above" in verdict(report.compare_groups(groups).methods)[0]
+
+
+@pytest.mark.parametrize(
+    ("link", "expected"),
+    [("25mbit", "80 % of its time"), ("25mbit", "at 8.3 Gbit/s"), ("10gbit", None), ("none", None)],
+)
+def test_the_link_is_related_to_a_real_cluster(tmp_path, link, expected):
+    groups = [("a", [gpt2(tmp_path / "a", [2.0], topology="allreduce", workers=4)])]
+    report.write_index(tmp_path, groups, about="", link=link, computed=False, with_paper=False)
+    sentence = report.load([tmp_path]).as_dict()["similar_cluster"]
+    assert expected in sentence if expected else sentence is None
+
+
+def test_an_index_of_an_earlier_release_opens(tmp_path):
+    gpt2(tmp_path / "a", [2.0])
+    index = {
+        "about": "",
+        "computed_link": None,
+        "with_paper": False,
+        "methods": [{"label": "A", "runs": ["a"]}],
+    }
+    (tmp_path / report.INDEX).write_text(json.dumps(index))
+    assert report.load([tmp_path]).as_dict()["methods"][0]["val_loss"]["mean"] == 2.0
+
+
+def test_one_note_names_all_runs_without_meteor(tmp_path):
+    (note,) = report.load([translation(tmp_path / name, 0.1) for name in "ab"]).notes
+    assert note.startswith("METEOR is missing for a, b:")
 
 
 def test_a_diverged_baseline_sets_no_target(tmp_path):

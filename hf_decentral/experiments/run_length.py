@@ -1,0 +1,112 @@
+"""The length of a training run: a number of steps, or as many steps as fit into a number of seconds."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from hf_decentral.timing.units import bits_per_second
+
+if TYPE_CHECKING:
+    from torch.optim.lr_scheduler import LambdaLR
+
+    from hf_decentral.plugin.meter import Meter
+    from hf_decentral.plugin.plugin import DecentralizedPlugin
+
+
+class RunLength:
+    """Decides when a run validates and ends.
+
+    With ``seconds``, the run of ``steps`` is a template that is stretched or shrunk: the learning rate
+    completes its decay when the time is up, and there are as many validations as in the template. The workers
+    agree on a new estimate of the total after steps 1, 2, 4, ..., and whenever half of the remaining steps
+    are done. Only then do they wait for each other.
+
+    Args:
+        steps: of the run, or of the template.
+        eval_every: steps between validations in that run; 0 validates only at the end.
+        seconds: of training, without validations and checkpoints; None takes exactly ``steps``.
+        link: a rate such as ``50mbit``. The time that the sent bytes would take on it counts as spent too.
+
+    Attributes:
+        total: the number of steps; with ``seconds``, the current estimate.
+    """
+
+    def __init__(self, steps: int, eval_every: int, seconds: float | None = None, link: str = "none") -> None:
+        self._template, self._eval_every, self._seconds = steps, eval_every, seconds
+        self._rate = bits_per_second(link)
+        self.total = steps
+        self._next_estimate = 1
+        self._first: tuple[int, float] | None = None  # step and seconds of the first estimate
+        self._validations = 0
+
+    def steps(self, plugin: DecentralizedPlugin, start: int, same: Mapping[str, object]) -> Iterator[int]:
+        """Yield the number of each step, as ``plugin.steps`` does. Call :meth:`update` after each."""
+        for step in plugin.steps(self.total if self._seconds is None else sys.maxsize, start, same):
+            if step >= self.total:
+                plugin.unite()
+                return
+            yield step
+
+    def update(self, step: int, meter: Meter, gather: Callable[[float], list[float]]) -> None:
+        """Estimate the total again if that is due after this many steps. Collective."""
+        if self._seconds is None or step < self._next_estimate:
+            return
+        meter.lap(step)
+        totals = meter.totals()
+        transfer = 8 * totals["sent_bytes"] / self._rate if self._rate else 0
+        spent = gather(totals["seconds"] + transfer)[0]  # worker 0's clock is the one in the summary
+        if self._first is None:
+            # The first step allocates and may compile, so it says nothing about the speed.
+            self._first = step, spent
+            self.total = max(self.total, step + 1) if spent < self._seconds else step
+            self._next_estimate = step + 1
+            return
+        step_seconds = (spent - self._first[1]) / (step - self._first[0])
+        remaining = max(0, round((self._seconds - spent) / step_seconds))
+        self.total = step + remaining
+        self._next_estimate = step + max(1, min(step, remaining // 2))
+
+    def validates(self, step: int) -> bool:
+        """Return whether to validate after this many steps. Call it once for each step."""
+        if step == self.total or not self._eval_every:
+            return step == self.total
+        if self._seconds is None:
+            return step % self._eval_every == 0
+        before, due = self._validations, step * self._template // (self.total * self._eval_every)
+        self._validations = max(before, due)
+        return due > before
+
+    def fit(self, scheduler: LambdaLR, warmup: int) -> None:
+        """Make a schedule for the template follow the total. Its warm-up takes at most half of the run."""
+        if self._seconds is not None:
+            scheduler.lr_lambdas = [partial(self._factor, each, warmup) for each in scheduler.lr_lambdas]
+
+    def _factor(self, schedule: Callable[[Any], float], warmup: int, step: int) -> float:
+        own_warmup = min(warmup, self.total // 2)
+        if step < own_warmup:
+            return schedule(step * warmup / own_warmup)
+        decayed = min(1, (step - own_warmup) / (self.total - own_warmup))
+        return schedule(warmup + decayed * (self._template - warmup))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the estimate."""
+        return {
+            "seconds": self._seconds,
+            "total": self.total,
+            "next_estimate": self._next_estimate,
+            "first": self._first,
+            "validations": self._validations,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any], step: int) -> None:
+        """Continue from a checkpoint of this step. Its run may have had other seconds, or none."""
+        if self._seconds is None:
+            return
+        if state.get("seconds") == self._seconds:
+            self.total, self._next_estimate = state["total"], state["next_estimate"]
+            self._first, self._validations = state["first"], state["validations"]
+        else:
+            self.total = max(state.get("total", self.total), step + 1)
