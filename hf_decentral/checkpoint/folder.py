@@ -11,7 +11,6 @@ import json
 import logging
 import os
 import shutil
-import socket
 import uuid
 import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -81,6 +80,7 @@ class Saving:
     Attributes:
         path: where the parts are written.
         keeper: whether this worker looks after the folder of its disk.
+        disks: how many there are, once it is open.
     """
 
     def __init__(self, target: Path, worker: int, gather: Gather, in_place: bool = False) -> None:
@@ -88,7 +88,7 @@ class Saving:
         self._new = target.with_name(f".{target.name}.new")
         self._former = target.with_name(f".{target.name}.{'former' if in_place else 'old'}")
         self.path = target if in_place else self._new
-        self.keeper = worker == 0
+        self.keeper, self.disks = worker == 0, 1
         self._worker, self._gather, self._in_place = worker, gather, in_place
         self._token = ""
         # What this save has done on its disk: put the former one aside, written at the target, completed it.
@@ -98,13 +98,12 @@ class Saving:
         """Make an empty folder on every disk. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
         self.together(lambda: self._make() if self.keeper else None)
-        while True:  # containers may have one host name and several disks
-            sees = self._gather((socket.gethostname(), self.keeper or (self.path / self._token).exists()))
-            if all(seen for _, seen in sees):
+        while True:
+            sees = self._gather(self.keeper or (self.path / self._token).exists())
+            if all(sees):
                 return
-            host, there = sees[self._worker]
-            first = not there and sees.index((host, False)) == self._worker
-            self.keeper = self.keeper or first
+            first = sees.index(False) == self._worker  # one at a time: two hosts may share a second disk
+            self.keeper, self.disks = self.keeper or first, self.disks + 1
             self.together(self._make if first else lambda: None)
 
     def _make(self) -> None:

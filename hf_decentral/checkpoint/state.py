@@ -26,6 +26,7 @@ from accelerate.utils import load as load_plain
 from safetensors.torch import load_file, save_file
 
 from hf_decentral.checkpoint import snapshot
+from hf_decentral.checkpoint.disks import announce_disks
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
     Gather,
@@ -252,6 +253,8 @@ def save_state(
         target = _named(output_dir)
     saving = Saving(target, accelerator.process_index, plugin.handler.gather)
     saving.open()
+    if accelerator.is_main_process:
+        announce_disks(str(target.parent), saving.disks)
     with ExitStack() as stack:
         for model in accelerator._models:
             if plugin.handler.exchanges(model):

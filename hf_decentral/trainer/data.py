@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -27,7 +28,7 @@ def begin_alike(args: Any, data: Any, gather: Gather) -> None:
     """See that every worker has something to train on, and let all write to one folder. Collective.
 
     A folder named after the time may differ between workers: that of worker 0 counts, or of the first worker
-    of a host where each host writes for itself.
+    of a host that writes for itself or cannot see that folder.
     """
     every = gather((has_length(data) and len(data) == 0, args.output_dir))
     if any(empty for empty, _ in every):
@@ -40,7 +41,8 @@ def begin_alike(args: Any, data: Any, gather: Gather) -> None:
         )
     if len(every) == 1:
         return
-    first = args.process_index - args.local_process_index if args.save_on_each_node else 0
+    apart = args.save_on_each_node or not os.path.isdir(every[0][1])  # worker 0 has created its folder
+    first = args.process_index - args.local_process_index if apart else 0
     folder = every[first][1]
     if folder != args.output_dir:
         logger.warning("output_dir is %r here; %r of worker %d counts", args.output_dir, folder, first)

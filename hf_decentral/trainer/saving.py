@@ -8,11 +8,12 @@ The folder ``checkpoint-500`` of transformers has these files more:
                              written last
 
 A folder whose save was interrupted is passed over when training is resumed. Hosts that share no disk each
-write the weights, too.
+write the stock Trainer's files too.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -41,7 +42,7 @@ from hf_decentral.checkpoint.folder import (
     read_manifest,
 )
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.errors import CheckpointError, SettingsError
+from hf_decentral.errors import CheckpointError, SettingsError, by_worker
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 logger = logging.getLogger(__name__)
@@ -82,10 +83,14 @@ def own_state(plugin: DecentralizedPlugin, scheduler: Any, apart: Sequence[torch
 
 
 def write_own(
-    plugin: DecentralizedPlugin, folder: Path, scheduler: Any, apart: Sequence[torch.Tensor]
+    plugin: DecentralizedPlugin,
+    folder: Path,
+    scheduler: Any,
+    apart: Sequence[torch.Tensor],
+    several_disks: bool = False,
 ) -> None:
-    """Write what the stock Trainer's files lack of this process."""
-    if plugin.handler.replicas_differ:
+    """Write what the stock Trainer's files lack of this process; FSDP's are of no use on several disks."""
+    if plugin.handler.replicas_differ or (several_disks and plugin.axis is not None):
         checkpoint.write_worker(plugin, folder, own_state(plugin, scheduler, apart))
     else:
         save_residuals(plugin, folder)
@@ -114,7 +119,14 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
 
 def has_replicas(plugin: DecentralizedPlugin, folder: Path) -> bool:
     """Return whether each worker continues from its own replica, rather than from the stock files."""
-    return plugin.handler.replicas_differ and bool(checkpoint.workers_in(folder))
+    if plugin.handler.replicas_differ:
+        return bool(checkpoint.workers_in(folder))
+    return read_manifest(folder).get("topology") == plugin.topology and has_all_shards(plugin, folder)
+
+
+def has_all_shards(plugin: DecentralizedPlugin, folder: Path) -> bool:
+    """Return whether the workers' files hold the state of each process of this run."""
+    return bool(checkpoint.workers_in(folder)) and checkpoint.as_many(plugin, read_manifest(folder))
 
 
 def is_sharded(folder: Path) -> bool:
@@ -160,7 +172,7 @@ def choose(plugin: DecentralizedPlugin, output: str, wanted: str | bool) -> str:
         if not folder.is_dir():
             raise Unfit(f"there is no folder {folder}")
         if has_manifest(folder) and not (folder / TRAINER_STATE_NAME).is_file():
-            raise Unfit(f"{TRAINER_STATE_NAME} is missing; hosts that share no disk need --save_on_each_node")
+            raise Unfit(f"{TRAINER_STATE_NAME} is missing; merge the folders of all hosts, on each host")
         if needs_manifest(folder):
             checkpoint.check_files(plugin, folder)  # else it is transformers' own, from a run with All-Reduce
         elif (folder / JIT_MARKER).exists():
@@ -175,11 +187,39 @@ def resolve(plugin: DecentralizedPlugin, output: str, wanted: Any, stock: bool) 
     auto = wanted == "auto" and not Path(wanted).is_dir()
     if auto or wanted in (True, "True", "true"):  # scripts pass the flag's text
         wanted = _can_resume(plugin, Path(output)) or not auto
+    _check_all_resume(plugin.gather(bool(wanted)))
     if not wanted:
         return None
-    if stock and wanted is not True and not any(plugin.gather(Path(wanted, JIT_MARKER).exists())):
-        return str(wanted)
-    return str(_last(plugin, Path(output))) if stock and wanted is True else choose(plugin, output, wanted)
+    if stock and wanted is True:
+        return str(_last(plugin, Path(output)))
+    if not stock or any(plugin.gather(Path(wanted, JIT_MARKER).exists())):
+        return choose(plugin, output, wanted)
+    _check_same_step(plugin, Path(wanted))
+    return str(wanted)
+
+
+def _check_all_resume(resumes: Sequence[bool]) -> None:
+    if any(resumes) and not all(resumes):
+        workers = ", ".join(str(worker) for worker, own in enumerate(resumes) if own)
+        raise CheckpointError(
+            f"workers {workers} resume from a checkpoint, and the others would start a new run",
+            "all workers resume from the same step; without a shared disk each host needs its own copy",
+            "copy the checkpoint to the other hosts, or start anew in another output_dir",
+        )
+
+
+def _check_same_step(plugin: DecentralizedPlugin, folder: Path) -> None:
+    """Refuse stock checkpoints of different steps, which have no manifest to tell them apart. Collective."""
+    try:
+        own = f"step {json.loads((folder / TRAINER_STATE_NAME).read_bytes())['global_step']}"
+    except (OSError, ValueError, KeyError, TypeError):
+        own = f"no {TRAINER_STATE_NAME}"
+    if len(set(steps := plugin.gather(own))) > 1:
+        raise CheckpointError(
+            f"the workers found different checkpoints ({by_worker(dict(enumerate(steps)))})",
+            "all workers resume from the same step; without a shared disk each host needs its own copy",
+            "name a checkpoint that every host has; resume_from_checkpoint=True finds the last such one",
+        )
 
 
 def _can_resume(plugin: DecentralizedPlugin, output: Path) -> bool:

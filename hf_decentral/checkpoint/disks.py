@@ -1,0 +1,63 @@
+"""Find out which processes see the same folder, so that each disk gets a checkpoint, written once."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import socket
+import tempfile
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+
+from hf_decentral.checkpoint.folder import Gather
+
+logger = logging.getLogger(__name__)
+
+
+def find_writers(folder: Path, rank: int, gather: Gather) -> list[int]:
+    """Return the lowest rank on each disk that holds ``folder``, which is created. Collective.
+
+    Paths and host names prove nothing, so each process leaves a file there and looks for those of the others.
+    """
+    prefix = f".disk-{gather(uuid.uuid4().hex)[0]}-"
+    marker = folder / f"{prefix}{rank}"
+    try:
+        with suppress(OSError):  # this process then counts as a writer, and its save reports the error
+            folder.mkdir(parents=True, exist_ok=True)
+            marker.touch()
+        gather(None)
+        first = not any(os.path.exists(folder / f"{prefix}{other}") for other in range(rank))
+        return [other for other, writes in enumerate(gather(first)) if writes]
+    finally:
+        with suppress(OSError):
+            marker.unlink()
+
+
+@cache
+def announce_disks(folder: str, disks: int) -> None:
+    """Say once where checkpoints and the final model go, if there are several disks."""
+    if disks > 1:
+        logger.warning(
+            "The hosts do not share %r, so each of the %d disks gets its own part of every checkpoint; "
+            "resuming needs them all. The final model is saved by worker 0, on %s.",
+            *(folder, disks, socket.gethostname()),
+        )
+
+
+@contextmanager
+def staged(folder: Path) -> Iterator[Path]:
+    """Yield a private folder whose files then replace those in ``folder``, each atomically."""
+    folder.mkdir(parents=True, exist_ok=True)
+    private = Path(tempfile.mkdtemp(prefix=".saving-", dir=folder))
+    try:
+        yield private
+        for path in [path for path in private.rglob("*") if path.is_file()]:
+            target = folder / path.relative_to(private)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            path.replace(target)
+    finally:
+        shutil.rmtree(private, ignore_errors=True)

@@ -1,0 +1,99 @@
+"""Let a Trainer write its checkpoints once on every disk, whether or not the hosts share one."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from transformers import Trainer
+
+from hf_decentral.checkpoint.disks import announce_disks, find_writers, staged
+from hf_decentral.plugin import launch
+from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer.saving import save_where_asked
+
+logger = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    _Base = Trainer
+else:
+    _Base = object
+
+
+class SavesOnEachDisk(_Base):
+    """A Trainer mixin that decides ``args.should_save`` by disk, where the stock Trainer goes by rank."""
+
+    plugin: DecentralizedPlugin
+    _writers: list[int] | None = None  # the first process of each disk; None leaves it to the stock Trainer
+    _in_checkpoint = False
+
+    def _find_disks(self) -> None:
+        """Find out who shares ``output_dir``. Collective."""
+        plugin, folder = self.plugin, str(self.args.output_dir)
+        if plugin.processes == 1:
+            return
+        writers = find_writers(Path(folder), self.args.process_index, plugin.gather)
+        supported = not (plugin.handler.is_stock and launch.is_sharded(self.accelerator))
+        self._writers = writers if supported else None
+        if self.args.process_index == 0 and supported:
+            announce_disks(folder, len(writers))
+        elif self.args.process_index == 0 and len(writers) > 1:
+            logger.warning(
+                "The hosts do not share %r. %s writes its own checkpoints, which may not resume without a "
+                "shared folder.",
+                *(folder, launch.is_sharded(self.accelerator)),
+            )
+
+    @property
+    def _has_several_disks(self) -> bool:
+        return len(self._writers or ()) > 1
+
+    @contextmanager
+    def _saving_by_disk(self) -> Iterator[None]:
+        """Make ``args.should_save`` true on the first process of each disk, and on no other."""
+        args = self.args
+        kind: Any = type(args)
+        if self._writers is None or args.should_save == (writes := args.process_index in self._writers):
+            yield
+            return
+        # A property of the class, so that the pickled training_args.bin stays as the user wrote it.
+        stock, defines_it = kind.should_save, "should_save" in vars(kind)
+        kind.should_save = property(lambda held: writes if held is args else stock.__get__(held))
+        try:
+            yield
+        finally:
+            del kind.should_save
+            if defines_it:
+                kind.should_save = stock
+
+    def _save_on_each_disk(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run ``_save_checkpoint``, also that of a subclass."""
+        self._in_checkpoint = True
+        try:
+            with self._saving_by_disk():
+                save(*args, **kwargs)
+        finally:
+            self._in_checkpoint = False
+
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        """As stock, which deletes all checkpoints but the best under ``save_total_limit=1``."""
+        with self._saving_by_disk():
+            return super()._finalize_training(*args, **kwargs)
+
+    def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
+        """As stock; also on other hosts than the first, if they are to have the weights."""
+        args = self.args
+        if not args.should_save or (self.plugin.handler.is_stock and launch.is_sharded(self.accelerator)):
+            super()._save(output_dir, state_dict)
+            return
+        plain = self.accelerator.unwrap_model(self.model, keep_torch_compile=False)
+        with ExitStack() as stack:
+            stack.enter_context(save_where_asked(plain))
+            if args.process_index > 0 and not self._in_checkpoint:
+                # Other hosts may write to this folder too, and save_model() need not be collective.
+                output_dir = str(stack.enter_context(staged(Path(output_dir or str(args.output_dir)))))
+            if state_dict is None and not self.plugin.handler.is_stock:
+                state_dict = plain.state_dict()
+            super()._save(output_dir, state_dict)
