@@ -142,6 +142,7 @@ def no_traceback() -> Iterator[None]:
     try:
         yield
     except DecentralizedError as error:
+        sys.last_value = error  # as for an uncaught error: exit handlers can tell that the run failed
         me = os.environ.get("RANK", "0")
         teller = _first_with(str(error), me)
         words = str(error) if teller == me else f"the same as worker {teller}"

@@ -23,11 +23,14 @@ from hf_decentral.elastic.membership import EndedEarly, Membership
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.gradients import params_of
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
+from hf_decentral.engine.tally import Counters, Faults
 from hf_decentral.errors import LaunchError, LeftBehind, ParameterError, PeerLost
+from hf_decentral.files import manual_page
+from hf_decentral.transport.link_test import ring_share
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "4"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "5"  # raise it when messages between hosts change, the quantized ones included
 
 
 class ElasticHandler(SyncHandler):
@@ -54,6 +57,7 @@ class ElasticHandler(SyncHandler):
         self._state: TrainingState | None = None
         self._params: dict[str, Tensor] = {}
         self._hooks: list[RemovableHandle] = []
+        self.tally.faults = Faults()
 
     @cached_property
     def _host(self) -> Host:
@@ -108,7 +112,9 @@ class ElasticHandler(SyncHandler):
                 "the number of trained weights": sum(p.numel() for p in self._params.values()),
                 **run,
             }
-            self._membership = Membership(self.elastic, {k: str(v) for k, v in settings.items()}, state)
+            texts = {subject: str(value) for subject, value in settings.items()}
+            size = sum(p.nbytes for p in self._params.values())
+            self._membership = Membership(self.elastic, texts, state, self.tally, size)
         self._hooks = [o.register_step_pre_hook(lambda *_: self._before_update()) for o in self.optimizers]
         self._install()
         atexit.register(self.leave)
@@ -218,6 +224,11 @@ class ElasticHandler(SyncHandler):
         self.leave()
         super().reset()
 
+    def read_counters(self) -> Counters:
+        """Return the traffic of this host, and what DDP would send among the live ones."""
+        share = ring_share(len(self.slots) * self.config.workers) if len(self.slots) > 1 else 0.0
+        return Counters(self.sent_bytes, self.waited_seconds, share)
+
     def _senders(self) -> list[Any]:
         return [self._membership] if hasattr(self, "_membership") else []
 
@@ -228,7 +239,7 @@ def loop_without_steps() -> LaunchError:
         "a lighthouse was given to a training loop that counts its own steps",
         "a host that joins must continue at the step of the others",
         "attach DecentralizedPlugin and loop over plugin.steps(...) or plugin.batches(...), as "
-        "docs/fault_tolerance.md shows; Trainer scripts need no change",
+        f"{manual_page('fault_tolerance.md')} shows; Trainer scripts need no change",
     )
 
 

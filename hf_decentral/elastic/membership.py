@@ -13,14 +13,18 @@ from functools import partial
 from queue import Empty
 from typing import Any, TypeVar
 
+import torch
+
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic import transfer
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, open_store, own_address
+from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, mean_steps, open_store, own_address
 from hf_decentral.elastic.monitor import Monitor
 from hf_decentral.elastic.quorum import Commit, Roster, Status
 from hf_decentral.elastic.state import TrainingState
+from hf_decentral.engine.tally import Tally
 from hf_decentral.errors import DecentralizedError, LeftBehind, PeerLost
+from hf_decentral.transport.link_test import Link, measure_link
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -37,6 +41,8 @@ class Membership:
 
     Args:
         run: what must be equal on all hosts, by subject.
+        tally: gets the link's rate, the faults and the speeds of the other hosts.
+        model_bytes: of the trained parameters.
 
     Attributes:
         group: the present one.
@@ -46,8 +52,16 @@ class Membership:
         ending: whether this host has taken its last step.
     """
 
-    def __init__(self, config: ElasticConfig, run: dict[str, str], state: TrainingState) -> None:
+    def __init__(
+        self,
+        config: ElasticConfig,
+        run: dict[str, str],
+        state: TrainingState,
+        tally: Tally | None = None,
+        model_bytes: int = 0,
+    ) -> None:
         self.config, self._state = config, state
+        self._tally, self._model_bytes = tally or Tally(), model_bytes
         self._address = own_address(config.lighthouse)
         self._store, store = open_store(self._address)
         name = f"{time.time_ns()}-{secrets.token_hex(4)}"
@@ -79,6 +93,8 @@ class Membership:
         if step != self.status.step:
             self.status.step, self._attempts = step, 0
         self._monitor.active_at = self._waiting_since = time.monotonic()
+        self.status.compute_seconds = float(self._tally.totals().compute_seconds)
+        self._tally.others = {h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds}
         newcomers = any(h.request and not h.committed for h in self._monitor.hosts)
         if newcomers or self._abandoned() or self.group.size < self.config.majority:
             self.regroup(between_steps=True)
@@ -159,7 +175,9 @@ class Membership:
         while True:
             self.group.close()
             self._monitor.request(between_steps, self._waiting_since)
+            asked = time.monotonic()
             roster = self._await_roster(began)
+            self.waited_seconds += time.monotonic() - asked if self.status.committed else 0.0
             names = [host.name for host in roster.members]
             self._attempts = self._attempts + 1 if names == self._names else 0
             self._names = names
@@ -206,11 +224,28 @@ class Membership:
         self._sent_before = self.sent_bytes
         group = self.group = Group(rank, len(self._names), self.config.comm_timeout)
         self.wait([group.run(partial(group.connect, roster.donor.store, roster.name, self._address))])
+        self._find_link(roster)
         if roster.joiners:
             self._heal(roster, roster.members[rank])
         timeout = self.config.join_timeout if roster.joiners else None
         self._commit(self._next_commit(roster.step, roster.committed), timeout)
         self.formed_at = roster.step
+
+    def _find_link(self, roster: Roster) -> None:
+        """Measure the link only when a run begins, since that would prolong a recovery."""
+        group = self.group
+
+        def average_(values: torch.Tensor) -> None:
+            self.wait([group.reduce(mean_steps(values, group.size, values.dtype), Tag.MEAN)])
+
+        if not roster.committed and group.size > 1:
+            counted = list(group.sent_bytes), self.waited_seconds
+            self.status.link = list(
+                measure_link(average_, group.size, self._model_bytes, torch.device("cpu"))
+            )
+            group.sent_bytes, self.waited_seconds = counted
+        self.status.link = self.status.link or roster.donor.link
+        self._tally.link = Link(*self.status.link) if len(self.status.link) == len(Link._fields) else None
 
     def _heal(self, roster: Roster, me: Status) -> None:
         group, donor, state = self.group, roster.donor, self._state
@@ -234,6 +269,11 @@ class Membership:
         if roster.joiners:
             joined = _slots(host.slot for host in roster.joiners)
             news.append(f"{joined} joined with the state of slot {roster.donor.slot}")
+        if roster.committed and (faults := self._tally.faults) is not None:  # not when the run begins
+            faults.lost_hosts += len(left)
+            faults.joined_hosts += len(roster.joiners)
+            faults.reconnections += not news
+            faults.paused_seconds += seconds
         missing = set(range(self.config.slots)) - set(self.slots)
         logger.warning(
             "Step %d: %s. Training with %s after a pause of %.1f s.%s",

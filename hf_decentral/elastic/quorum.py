@@ -32,6 +32,8 @@ class Status:
     overdue: bool = False  # it has waited for others beyond the deadline
     stalled: bool = False  # it has neither stepped nor waited within the deadline
     saved: int = 0  # the step of results on its disk, which a run at an earlier step would replace
+    compute_seconds: float = 0.0  # of a step without its waits, for the report
+    link: list[Any] = field(default_factory=list)  # as measured when the run began
 
 
 @dataclass(frozen=True)

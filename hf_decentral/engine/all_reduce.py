@@ -117,6 +117,11 @@ class CodedAllReduce:
     def sent_bytes(self, count: int) -> None:
         self._uncounted = self._pipeline.sent_bytes - count
 
+    def bytes_to(self, workers: Collection[int]) -> float:
+        """Return the bytes that this process has sent to these workers."""
+        partners = self._pipeline.partners
+        return self._pipeline.sent_bytes * sum(k in workers for k in partners) / max(1, len(partners))
+
     @property
     def waited_seconds(self) -> float:
         """Seconds that backward has waited for the mean."""

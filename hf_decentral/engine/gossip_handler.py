@@ -75,6 +75,7 @@ class GossipHandler(SyncHandler):
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Pass the loss to the methods that use it, such as AL-DSGD."""
+        super().before_backward(loss, scaler)
         for handle in self.handles:
             if handle.plan.method.informed:
                 handle.loss = loss.detach().mean().reshape(1)

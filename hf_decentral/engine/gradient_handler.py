@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, bf16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -20,14 +20,15 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.engine.all_reduce import CODES, CodedAllReduce, comm_hook, future_of
 from hf_decentral.engine.bucket import local
 from hf_decentral.engine.ddp_forward import name_lost_peers
+from hf_decentral.engine.ddp_wait import time_final_wait
 from hf_decentral.engine.gradients import trainable
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.leftovers import destroy_unused, with_groups
 from hf_decentral.engine.step import Gossip
+from hf_decentral.engine.tally import Counters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_hosts
 
-logger = logging.getLogger(__name__)
 Hook = Callable[[Any], torch.futures.Future[Tensor]]
 
 
@@ -42,6 +43,7 @@ class AllReduceHandler(SyncHandler):
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
         self._gradient_bytes = 0
         self._counters: list[RemovableHandle] = []
+        self._has_ddp = self._times_ddp = False
 
     @property
     def is_stock(self) -> bool:
@@ -92,7 +94,26 @@ class AllReduceHandler(SyncHandler):
     def prepare_model(self, model: nn.Module) -> None:
         """Also raise PeerLost from DDP's forward pass."""
         super().prepare_model(model)
-        name_lost_peers(model, self.naming)
+        name_lost_peers(model, self._before_forward)
+        self._has_ddp |= isinstance(_uncompiled(model), DistributedDataParallel)
+
+    @contextmanager
+    def _before_forward(self) -> Iterator[None]:
+        with self.naming(), self.timing_waits():  # DDP broadcasts buffers here
+            yield
+
+    def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
+        """Time how long DDP waits for its buckets at the end of backward."""
+        super().before_backward(loss, scaler)
+        if self._has_ddp and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
+            self._times_ddp |= time_final_wait(loss, self.stopwatch)
+
+    def read_counters(self) -> Counters:
+        """Add the gradients; unless they are quantized, as a ring All-Reduce sends them."""
+        sent, waited, share = super().read_counters()
+        coded = self.coded
+        sent += share * self._gradient_bytes + sum(own.bytes_to(self.tally.remote or ()) for own in coded)
+        return Counters(sent, waited if coded or self._times_ddp else None, share)
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Count the gradients of its steps."""
@@ -170,10 +191,4 @@ def _uncompiled(model: nn.Module) -> nn.Module:
 
 def codes_pay(hosts: Hosts) -> bool:
     """Return whether to quantize gradients: not inside one host."""
-    if hosts is None or len(set(hosts)) > 1:
-        return True
-    if dist.get_rank() == 0:
-        logger.warning(
-            "all workers share a host, where gradients travel faster as they are, so they are not compressed"
-        )
-    return False
+    return hosts is None or len(set(hosts)) > 1

@@ -15,16 +15,20 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.engine.all_reduce import CodedAllReduce
 from hf_decentral.engine.attach import gather_processes, open_transport
 from hf_decentral.engine.consensus import checksums
 from hf_decentral.engine.gradients import trainable
 from hf_decentral.engine.step import Gossip
+from hf_decentral.engine.tally import Counters, Tally
 from hf_decentral.errors import workers_disagree
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import Processes, find_hosts, messages
+from hf_decentral.transport.link_test import ring_share
 from hf_decentral.transport.lost import Notes, cause_of, of_the_wire
+from hf_decentral.transport.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -65,6 +69,8 @@ class SyncHandler:
         reduces_gradients: models are wrapped in DistributedDataParallel.
         models: those being trained, as prepared.
         optimizers: those being stepped.
+        tally: what the report at the end of a run is made of.
+        stopwatch: for waits in torch's and the Trainer's own collectives, which only the report shows.
     """
 
     replicas_differ = False
@@ -74,6 +80,8 @@ class SyncHandler:
         self.config = config
         self.models: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
+        self.tally, self.stopwatch = Tally(), Stopwatch()
+        self._step_hooks: list[RemovableHandle] = []
         self._transport: Processes | None = None
         self._sent, self._waited = _Total("sent_bytes"), _Total("waited_seconds")
 
@@ -96,6 +104,7 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Add an optimizer that is not in ``optimizers``; ``models`` are all prepared ones."""
+        self._step_hooks += self.tally.watch(optimizer, self.read_counters)
         self.optimizers.append(optimizer)
 
     def prepare_model(self, model: nn.Module) -> None:
@@ -105,6 +114,8 @@ class SyncHandler:
     def reset(self) -> None:
         """Drop the references to models and optimizers. Those that the caller keeps stay synchronized."""
         self._keep_totals()
+        while self._step_hooks:
+            self._step_hooks.pop().remove()
         self.models, self.optimizers = [], []
 
     def close(self) -> None:
@@ -150,6 +161,19 @@ class SyncHandler:
     def waited_seconds(self) -> float:
         """Seconds that this process has waited for others."""
         return self._waited.read(self._senders())
+
+    def read_counters(self) -> Counters:
+        """Return what this process has sent to the tally's remote workers, and how long it has waited."""
+        remote, workers = self.tally.remote or (), self.config.workers
+        every = (self._transport, *(handle.transport for handle in self.handles))
+        sent = sum(own.sent_to[k] for own in every if isinstance(own, Processes) for k in remote)
+        waited = self.waited_seconds + self.stopwatch.seconds
+        waited += 0.0 if self._transport is None else self._transport.waited_seconds
+        return Counters(sent, waited, ring_share(workers) if self.tally.ring_leaves else 0.0)
+
+    def timing_waits(self) -> AbstractContextManager[None]:
+        """Return a context whose time the report counts as waiting."""
+        return nullcontext() if self.tally.remote is None else self.stopwatch.running()
 
     def _senders(self) -> Sequence[Gossip | CodedAllReduce]:
         return self.handles

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from collections.abc import Iterable, Mapping
 from functools import cache
 
@@ -26,6 +27,12 @@ logger = logging.getLogger(__name__)
 # Shared by all pieces of one shape, so that it is compiled and checked once.
 _quantizer, _low_bit, _fused = cache(Quantizer), cache(LowBitQuantizer), cache(Quantizer.fuse)
 _MASKED = 0.99  # a gradient with a smaller share of nonzero numbers
+
+
+@cache
+def _announce_compiling() -> None:
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        logger.warning("Compiling the quantizer. That can take a minute, and less once torch has cached it.")
 
 
 def bits_of(code: str) -> int:
@@ -94,6 +101,7 @@ class Reduction:
         for piece, quantizer in self._quantizers.items():
             hosts, shard = self._residuals[piece].shape[:2]
             if isinstance(quantizer, Quantizer):
+                _announce_compiling()
                 _fused(quantizer, (piece.shape[0], (hosts - 1) * shard, shard), self.checksum.device)
 
     def steps(self, piece: Piece, gradients: Mapping[str, Tensor]) -> Steps:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
@@ -59,6 +59,7 @@ class Auto:
         self._hosts: tuple[int, ...] | None = None
         self._largest = 0
         self.chosen: Chosen | None = None
+        self.on_choice: Callable[[], None] = lambda: None
         if workers == 1:
             why = "one worker has nobody to average with: there is nothing to plan"
             if settings.write_cluster is not None:
@@ -288,6 +289,7 @@ class Auto:
 
     def _choose(self, choice: Chosen) -> None:
         self.chosen = choice
+        self.on_choice()
         for trial in self._trials:
             trial.end()
         if self._first:

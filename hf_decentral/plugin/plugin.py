@@ -41,6 +41,7 @@ from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.optimizers import algorithms, table
 from hf_decentral.plugin import elastic, launch
 from hf_decentral.plugin.auto import Auto
+from hf_decentral.plugin.report import RunReport, log_to_trackers
 from hf_decentral.plugin.settings import ALLREDUCE, AUTO, Given, Settings, resolve, then_allreduce
 from hf_decentral.plugin.wrapping import Wrapping
 from hf_decentral.timing.candidates import PLAIN
@@ -80,6 +81,7 @@ class DecentralizedPlugin:
         axis: that of the device mesh along which workers stand that share their model among devices; None: a
             worker has one.
         progress: the place of :meth:`steps`, for checkpoints.
+        report: prints the start line and the closing report, once it is attached.
 
     Raises:
         SettingsError: an unknown setting, or a value that no run can use.
@@ -140,21 +142,21 @@ class DecentralizedPlugin:
         self._check_axis()
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
+        shown = replace(self.settings, topology=self.topology)
+        self.report = RunReport(self._handler, shown, log_to_trackers(accelerator))
         if self.settings.auto:
             self.auto = Auto(self.settings, self.workers, accelerator.is_main_process)
-        Wrapping(accelerator, self._handler, self.unite, self.check_agreement, self.auto)
+            self.auto.on_choice = self._handler.tally.restart  # the first steps only measure
+        Wrapping(accelerator, self._handler, self.unite, self.check_agreement, self.auto, self.report)
         if self.axis is not None or not launch.is_sharded(accelerator):
             accelerator.save_state = partial(save_state, self)
             accelerator.load_state = partial(load_state, self)
         self._preemption = LoopPreemption(accelerator)
-        if accelerator.is_main_process:
-            self._announce()
+        self._warn()
         return self
 
-    def _announce(self) -> None:
-        given = f"; topology is {self.topology!r}, made by the script" if self._given else ""
-        launch.say(f"{launch.counted(self.workers, self.processes)}: {self.settings.describe()}{given}")
-        if self.handler.replicas_differ:
+    def _warn(self) -> None:
+        if self.accelerator.is_main_process and self.handler.replicas_differ:
             asked_for = self._given is not None or self.settings.fixed("topology")
             launch.warn(self.accelerator, self.topology if asked_for else None)
 

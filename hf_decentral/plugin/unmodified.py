@@ -26,7 +26,7 @@ from hf_decentral.checkpoint.folder import MANIFEST
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
-_GRACE_SECONDS = 30.0
+GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
 
 
@@ -81,7 +81,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             return self
         if self.axis is None:  # with FSDP these calls are collective in stock Accelerate too
             UnmodifiedLoopPlugin._attached += 1
-            grace = min(_GRACE_SECONDS, self.settings.comm_timeout / 4)
+            grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
             self._rendezvous = Rendezvous(f"loop {self._attached}", grace)
             accelerator.save_state = partial(self._save_state, accelerator.save_state)
             # save_model calls this one.
@@ -106,7 +106,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
     def _all_arrive(self, name: str) -> bool:
         if self._rendezvous is None:
             return True
-        return dist.is_initialized() and self._rendezvous.all_arrive(f"{name}/{_call_site()}", self._step)
+        return dist.is_initialized() and self._rendezvous.all_arrive(f"{name}/{call_site()}", self._step)
 
     def unite(self) -> None:
         """Average the replicas, and record that they are equal. Collective."""
@@ -190,7 +190,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             return save(*args, **kwargs)
         launch.warn_once(
             "Not all workers joined save_state(), so the checkpoint holds one worker's weights and optimizer "
-            "state. Call it on all workers to resume exactly."
+            "state, on that worker's disk only. Call it on all workers to resume exactly."
         )
         return self._save_stock_state(*args, **kwargs)
 
@@ -210,6 +210,6 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         self._equal_at, self._saved_at, self._eval_at = None, self._step, None
 
 
-def _call_site() -> str:
+def call_site() -> str:
     """Identify the current call by the line numbers on the stack; file paths may differ between hosts."""
     return ".".join(str(line) for _, line in traceback.walk_stack(sys._getframe()))

@@ -30,6 +30,7 @@ from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.plugin.auto import Auto
 from hf_decentral.plugin.launch import is_sharded
+from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.trial import trained_bytes
 
 
@@ -43,6 +44,7 @@ class Wrapping:
         unite: gives every worker the mean of all.
         agree: raises unless all workers have the same settings.
         auto: chooses the topology, if it is ``"auto"``.
+        report: starts with the first model, and finishes with the training.
     """
 
     def __init__(
@@ -52,17 +54,18 @@ class Wrapping:
         unite: Callable[[], None],
         agree: Callable[[], None],
         auto: Auto | None,
+        report: RunReport,
     ) -> None:
         self._accelerator, self._handler = accelerator, handler
-        self._unite, self._agree, self._auto = unite, agree, auto
+        self._unite, self._agree, self._auto, self._report = unite, agree, auto, report
         self._depth = 0
         self._new: list[nn.Module] = []
         self._average = True
-        names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory"]
+        names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
         if handler.config.mesh is not None or not is_sharded(accelerator):
             names += ["get_state_dict", "save_model"]
         if handler.replicas_differ:
-            names += ["join_uneven_inputs", "wait_for_everyone", "end_training"]
+            names += ["join_uneven_inputs", "wait_for_everyone"]
             _watching()[self] = None
         self._original = {name: getattr(accelerator, name) for name in names}
         for name in names:
@@ -71,7 +74,7 @@ class Wrapping:
     def _prepare(self, *args: Any, **kwargs: Any) -> Any:
         has_model = any(isinstance(item, nn.Module) for item in args)
         if has_model:
-            self._agree()
+            self._begin(nn.ModuleList(item for item in args if isinstance(item, nn.Module)))
         self._depth += 1
         try:
             sharded = has_model and self._handler.config.mesh is not None
@@ -81,6 +84,11 @@ class Wrapping:
             self._depth -= 1
         self._join_new()
         return result
+
+    def _begin(self, model: nn.Module) -> None:
+        self._agree()
+        replicated = self._handler.config.mesh is not None or not is_sharded(self._accelerator)
+        self._report.start(model, self._accelerator.device, measures=replicated)
 
     @contextmanager
     def _sharding_inside(self) -> Iterator[None]:
@@ -115,7 +123,7 @@ class Wrapping:
     ) -> Any:
         accelerator, handler = self._accelerator, self._handler
         if not evaluation_mode and not self._depth:
-            self._agree()
+            self._begin(model)
         wraps = handler.reduces_gradients and not evaluation_mode
         if wraps and handler.config.workers > 1 and not is_sharded(accelerator):
             self._allow_wrapping(model)
@@ -201,6 +209,7 @@ class Wrapping:
 
     def _free_memory(self, *objects: Any) -> Any:
         self._unite()  # of what is freed here, scripts save the model next
+        self._report.finish()
         self._handler.reset()
         if self._auto is not None:
             self._auto.reset()
@@ -236,8 +245,11 @@ class Wrapping:
 
     def _end_training(self) -> None:
         """As stock, after a last chance to take the mean; a worker that tidies up after an error is alone."""
-        if dist.is_initialized() and sys.exc_info()[0] is None:
+        if sys.exc_info()[0] is not None:
+            self._report.discard()
+        elif dist.is_initialized() and self._handler.replicas_differ:
             self._unite()
+        self._report.finish()
         self._original["end_training"]()
 
     def _join_uneven_inputs(self, *args: Any, **kwargs: Any) -> NoReturn:

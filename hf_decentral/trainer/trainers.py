@@ -25,9 +25,11 @@ from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.trainer import arguments, data, lockstep, saving
 from hf_decentral.trainer.consensus import Consensus, Report
+from hf_decentral.trainer.disks import SavesOnEachDisk
 from hf_decentral.trainer.elastic import ElasticTraining
 from hf_decentral.trainer.preemption import Preemptible
 from hf_decentral.trainer.residuals import KeptResiduals
+from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 
 logger = logging.getLogger(__name__)
 # What judges or saves the model, and how errors call it.
@@ -51,7 +53,7 @@ def _unless_stock(method: Method) -> Method:
     return cast(Method, call)
 
 
-class Decentralized(Preemptible):
+class Decentralized(SavesOnEachDisk, Preemptible):
     """What is changed in a Trainer; comes before it among the bases of a class.
 
     Attributes:
@@ -72,6 +74,7 @@ class Decentralized(Preemptible):
             launch.warn_once(
                 f"--optim {self.args.optim} is not used: the script passes its own optimizer to the Trainer."
             )
+        save = partial(self._save_on_each_disk, self._save_checkpoint)
         if not self._is_stock:
             gather = self._gather_for("a decision of a callback")
             self.callback_handler = lockstep.AgreedCallbacks(
@@ -80,8 +83,8 @@ class Decentralized(Preemptible):
             # Around what a subclass makes of them, so that whatever it does there sees the consensus.
             for name, what in _ON_CONSENSUS.items():
                 setattr(self, name, self._on_consensus(what)(getattr(self, name)))
-            save = partial(self._save_together, self._save_checkpoint)
-            self._save_checkpoint = save  # type: ignore[method-assign]
+            save = partial(self._save_together, save)
+        self._save_checkpoint = save  # type: ignore[method-assign]
         if self.plugin.elastic is not None:
             ElasticTraining(self, self.plugin.elastic)
 
@@ -162,7 +165,10 @@ class Decentralized(Preemptible):
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
         """As stock; bytes and waiting count from here, where the optimizer, new or kept, is ready."""
+        if self.args.ddp_find_unused_parameters is None and self.plugin.processes > 1:
+            silence_unused_parameters_warning()
         prepared = super()._prepare_for_training(*args, **kwargs)
+        self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
         self._residuals.restore(self.plugin.handler, self.model)
         self._report.begin(self.plugin)
         return prepared
@@ -185,9 +191,11 @@ class Decentralized(Preemptible):
             items = data.mean_inside(items, self.accelerator)
         return batches, items
 
-    @_unless_stock
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
         """As stock, with a deadline, and without the ring of all processes for which it would wait."""
+        if self._is_stock:
+            with self.plugin.handler.timing_waits():
+                return super()._get_num_items_in_batch(batch_samples, device)
         gather, stock_gather = self._gather_for("the next batches of the data"), self.accelerator.gather
         self.accelerator.gather = lambda count: count.new_tensor(gather(count.tolist()))
         try:
@@ -246,6 +254,8 @@ class Decentralized(Preemptible):
         """As stock; at logging steps also the workers' losses, their distance, bytes and waiting."""
         if self._report.losses and "loss" in logs:
             logs |= self._report.line(self.plugin, getattr(self.args, "log_consensus", True))
+        if "train_runtime" in logs:
+            logs |= self.plugin.report.figures()
         super().log(logs, start_time)
 
     # ---- saving ----
@@ -259,17 +269,6 @@ class Decentralized(Preemptible):
             if self._troubles is None:
                 raise
             self._troubles.append(error)
-
-    def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
-        """As stock; on every host that is to have the weights."""
-        if self._is_stock and (not self.args.save_on_each_node or launch.is_sharded(self.accelerator)):
-            super()._save(output_dir, state_dict)
-            return
-        plain = self.accelerator.unwrap_model(self.model, keep_torch_compile=False)
-        if state_dict is None and self.args.should_save:
-            state_dict = plain.state_dict()
-        with saving.save_where_asked(plain):
-            super()._save(output_dir, state_dict)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         with self._noting():
@@ -298,7 +297,7 @@ class Decentralized(Preemptible):
             writing.commit(about(self.plugin, folder, gather))
         finally:
             self._troubles, self.args.save_total_limit = None, limit
-        if writing.keeper:  # also of a disk on which the stock Trainer writes nothing
+        if writing.keeper:
             saving.rotate(run_folder, limit, self.state.best_model_checkpoint)
 
     def _write(self, save: Callable[[], None], folder: Path, apart: Sequence[torch.Tensor]) -> None:
@@ -306,7 +305,7 @@ class Decentralized(Preemptible):
         with self._on_consensus("a checkpoint"):
             save()
         if getattr(self.args, "save_workers", True):
-            saving.write_own(self.plugin, folder, self.lr_scheduler, apart)
+            saving.write_own(self.plugin, folder, self.lr_scheduler, apart, self._has_several_disks)
             if self.args.save_only_model:
                 self._save_rng_state(str(folder))
         if self._troubles:
@@ -328,6 +327,7 @@ class Decentralized(Preemptible):
             self._agreed = True
         gather = (lambda value: [value]) if self._is_stock else self._gather_for("train()")
         data.begin_alike(self.args, self.train_dataset, gather)
+        self._find_disks()
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         checkpoint = saving.resolve(self.plugin, self.args.output_dir, resume_from_checkpoint, self._is_stock)
@@ -336,15 +336,24 @@ class Decentralized(Preemptible):
             self._consensus.know(None)
             self._common_end = data.CommonEnd(self._gather_for("the next batches of the data"))
             self.model_wrapped = self.model  # an evaluation may have compiled it: it is prepared anew
-        with self.plugin.naming(), self._saving_on_signal():
-            return super().train(checkpoint, *args, **kwargs)
+        try:
+            with self.plugin.naming(), self._saving_on_signal():
+                result = super().train(checkpoint, *args, **kwargs)
+            figures = self.plugin.report.finish(log=False)
+        finally:
+            self.plugin.report.discard()
+        getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
+        return result
 
     @_unless_stock
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
         """As stock; whole weights also fit a model that several devices share, and the other way round."""
         folder, whole = Path(resume_from_checkpoint), None
-        if saving.is_sharded(folder) != self.is_fsdp_enabled:
+        scattered = self.is_fsdp_enabled and self._has_several_disks  # no disk has all of FSDP's own files
+        if scattered or saving.is_sharded(folder) != self.is_fsdp_enabled:
             whole = saving.whole_weights(folder)
+        if scattered and not whole and saving.has_all_shards(self.plugin, folder):
+            return  # the weights come with the optimizer's state
         if whole:
             plain = self.accelerator.unwrap_model(model or self.model, keep_torch_compile=False)
             snapshot.load_untied(plain, whole)

@@ -81,10 +81,12 @@ class Pipeline:
 
     Attributes:
         position: of this worker.
+        partners: the workers that get ``sent_bytes``, in equal parts.
     """
 
     def __init__(self, groups: Mapping[Hop, Any], waiter: Waiter, peers: tuple[int, ...]) -> None:
         self._groups, self._waiter, self._peers = dict(groups), waiter, peers
+        self.partners = peers
         axes = [groups[hop] for hop in (Hop.SCATTER, Hop.SCATTER_INSIDE) if hop in groups]
         self.position = Position(*(number for group in axes for number in (group.rank(), group.size())))
         self._threads = [Background() for _ in range(2 * len(axes) + 1)]
@@ -107,7 +109,10 @@ class Pipeline:
         notes = Notes(me, f"gradients{next(_serial)}.{parts.part}")
         seconds = (timeout or dist.constants.default_pg_timeout).total_seconds()
         waiter = Waiter(notes, seconds, timed=False)  # the groups have the deadline
-        return cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me))
+        pipeline = cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me))
+        across = next(group for group in zip(*machines, strict=True) if me in group)
+        pipeline.partners = tuple(worker for worker in across if worker != me)
+        return pipeline
 
     @property
     def sent_bytes(self) -> int:

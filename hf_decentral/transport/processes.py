@@ -22,6 +22,7 @@ from hf_decentral.transport.background import Background, on_gossip_stream, on_s
 from hf_decentral.transport.combine import HALF, Combiner
 from hf_decentral.transport.exchange import Waiter, Waits, alone, mean, weighted
 from hf_decentral.transport.groups import Groups
+from hf_decentral.transport.link_test import ring_share
 from hf_decentral.transport.lost import Notes, cause_of
 from hf_decentral.transport.messages import gather
 from hf_decentral.transport.parts import Parts, destroy
@@ -93,6 +94,9 @@ class Processes:
         mesh: the axis along which workers stand that have several processes each; None: each has one.
         groups: the process groups to use, in the place of ``mesh``; None: new ones.
 
+    Attributes:
+        sent_to: bytes for each worker; unlike ``sent_bytes``, also those of :meth:`average_`.
+
     Raises:
         ParameterError: a mesh that does not divide the processes into workers.
     """
@@ -121,6 +125,7 @@ class Processes:
         self._buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
         self._counting = Lock()
         self.sent_bytes = 0.0
+        self.sent_to = [0.0] * self.workers
 
     @property
     def waited_seconds(self) -> float:
@@ -172,6 +177,7 @@ class Processes:
         with self._waiter.naming(others, step):
             work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
         self._count(2 * (len(group) - 1) / len(group) * buffer.numel() * buffer.element_size())
+        self._count_ring(group, buffer)
         answer = partial(mean, request, buffer, len(group))
         return Pending(request.round, cache(partial(self._wait, [(others, work)], step, payload)), answer)
 
@@ -213,6 +219,11 @@ class Processes:
         with self._counting:  # two threads begin exchanges
             self.sent_bytes += sent
 
+    def _count_ring(self, group: Sequence[int], tensor: Tensor) -> None:
+        following = group[(group.index(self.local[0]) + 1) % len(group)]
+        with self._counting:
+            self.sent_to[following] += ring_share(len(group)) * tensor.nbytes
+
     def _post(self, step: int, bucket: int, phase: int, inbox: Mail, outbox: Mail) -> Waits:
         """Receives, then sends; vectors of no element, which both sides know to be such, do not travel."""
         tag = step % (2**31 // (_BUCKETS * _PHASES)) * (_BUCKETS * _PHASES) + bucket * _PHASES + phase
@@ -221,6 +232,9 @@ class Processes:
         peers = tuple(dict.fromkeys(j for _, _, j in calls))
         if not calls:
             return ()
+        with self._counting:
+            for j, box in outbox:
+                self.sent_to[j] += box.nbytes
         group, on_gpu = self._open.rounds, calls[0][1].is_cuda
         if on_gpu and backend(torch.device("cuda"), group) == _HOST:
             raise LaunchError(
@@ -265,6 +279,7 @@ class Processes:
         """See :meth:`Transport.average_`; half precision is summed in float32."""
         total = tensor.to(torch.float32) if tensor.dtype in HALF else tensor
         self._call(dist.all_reduce, total)
+        self._count_ring(range(self.workers), total)
         return tensor.copy_(total.div_(self.workers))
 
     def broadcast_(self, tensor: Tensor) -> Tensor:

@@ -1,0 +1,167 @@
+"""Turn the tallies of a run's hosts into the figures and the lines of its report."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from statistics import fmean
+
+from hf_decentral.engine.tally import Faults, Totals
+from hf_decentral.plugin.start_line import PREFIX
+from hf_decentral.transport.link_test import Link
+
+KEY_PREFIX = "sync_"
+_BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
+_NOTICEABLE = 1.1  # a smaller ratio of two times is called level
+
+
+@dataclass(frozen=True)
+class Measured:
+    """What is known of a run at its end.
+
+    Attributes:
+        unit: "host", or "worker" in a run on one host.
+        totals: of each process that has reported, unit by unit.
+        compute_seconds: of a step without its waits, by the number of the unit.
+        names: of the units, by their number.
+        note: whom the figures cover, if not the whole run.
+        is_ddp: whether the run itself is plain DDP.
+        is_complete: whether every process has reported; otherwise sums and comparisons are left out.
+    """
+
+    unit: str
+    totals: Sequence[Sequence[Totals]]
+    compute_seconds: Mapping[int, float]
+    names: Mapping[int, str]
+    link: Link | None = None
+    faults: Faults | None = None
+    note: str = ""
+    is_ddp: bool = False
+    is_complete: bool = True
+
+
+def compute_figures(run: Measured) -> dict[str, float]:
+    """Return the figures for trackers, without those that cannot be known."""
+    processes = [totals for unit in run.totals for totals in unit if totals.steps > 1]
+    figures: dict[str, float] = {} if run.faults is None else asdict(run.faults)
+    if run.link is not None:
+        figures["link_mbit_min" if run.link.is_bound else "link_mbit"] = run.link.bits_per_second / 1e6
+    if processes:
+        figures["step_seconds"] = fmean(t.seconds / (t.steps - 1) for t in processes)
+    if processes and run.is_complete:
+        figures["bytes_per_step"] = sum(t.sent_bytes / (t.steps - 1) for t in processes) / len(run.totals)
+        figures["ddp_bytes_per_step"] = sum(t.ddp_bytes / (t.steps - 1) for t in processes) / len(run.totals)
+    if processes and all(t.waited_seconds is not None for t in processes):
+        figures["wait_share"] = fmean(min(1.0, (t.waited_seconds or 0.0) / t.seconds) for t in processes)
+    if "wait_share" in figures and run.is_complete:
+        figures |= _find_slowest(run.compute_seconds)
+        if run.link is not None and not run.is_ddp:
+            figures |= _estimate_ddp(run, run.link, processes, figures["ddp_bytes_per_step"])
+    return {KEY_PREFIX + name: value for name, value in figures.items()}
+
+
+def _find_slowest(seconds: Mapping[int, float]) -> dict[str, float]:
+    if len(seconds) < 2 or min(seconds.values()) <= 0:
+        return {}
+    slowest = max(seconds, key=seconds.__getitem__)
+    return {"slowest": slowest, "slowest_factor": seconds[slowest] / min(seconds.values())}
+
+
+def _estimate_ddp(run: Measured, link: Link, processes: Sequence[Totals], size: float) -> dict[str, float]:
+    """Bound DDP's step: the slowest worker's time, and a transfer that backward hides fully or not at all."""
+    busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in processes)
+    busy = max([busy, *run.compute_seconds.values()]) if run.faults else busy  # only this host's totals then
+    transfer = 8 * size / link.bits_per_second
+    exposed = 0.0 if link.is_bound else max(0.0, transfer - _BACKWARD_SHARE * busy)
+    return {"ddp_step_seconds_min": busy + exposed, "ddp_step_seconds_max": busy + transfer}
+
+
+def write_lines(run: Measured, figures: Mapping[str, float]) -> str:
+    """Return the report for people."""
+    known = {name.removeprefix(KEY_PREFIX): value for name, value in figures.items()}
+    steps = max(totals.steps for unit in run.totals for totals in unit)
+    if "step_seconds" not in known:
+        return f"{PREFIX} one step is too few for a report."
+    rows = {
+        "sent": _describe_bytes(run, known),
+        "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
+        "link": _describe_link(run.link),
+        "slowest": _describe_slowest(run, known),
+        "faults": _describe_faults(run.faults),
+        "estimate": _describe_estimate(known),
+    }
+    head = f"{PREFIX} {steps} steps, {_seconds(known['step_seconds'])} each{run.note}."
+    return "\n".join([head, *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
+
+
+def _describe_bytes(run: Measured, known: Mapping[str, float]) -> str:
+    if "bytes_per_step" not in known:
+        return ""
+    sent, ddp = known["bytes_per_step"], known["ddp_bytes_per_step"]
+    text = f"{_scaled(sent, 'B')} per {run.unit} and step"
+    if run.is_ddp or not (sent and ddp):
+        return f"{text} (this run is plain DDP)" if run.is_ddp else f"{text}; DDP sends {_scaled(ddp, 'B')}"
+    if 0.95 < ddp / sent < 1.05:
+        return f"{text}, as much as DDP"
+    ratio = f"{ddp / sent:.1f} times as much" if ddp > sent else f"only {ddp / sent:.0%} of that"
+    return f"{text}; DDP sends {_scaled(ddp, 'B')}, {ratio}"
+
+
+def _describe_link(link: Link | None) -> str:
+    if link is None:
+        return ""
+    return f"{'at least ' * link.is_bound}{_scaled(link.bits_per_second, 'bit/s')}, measured before training"
+
+
+def _describe_slowest(run: Measured, known: Mapping[str, float]) -> str:
+    if "slowest" not in known:
+        return ""
+    if known["slowest_factor"] < _NOTICEABLE:
+        return f"none: the {run.unit}s compute equally fast, within {_NOTICEABLE - 1:.0%}"
+    name = run.names[int(known["slowest"])]
+    return f"{name} computes {known['slowest_factor']:.1f} times as long as the fastest"
+
+
+def _describe_faults(faults: Faults | None) -> str:
+    if faults is None:
+        return ""
+    events = {
+        "host loss": faults.lost_hosts,
+        "join": faults.joined_hosts,
+        "reconnection": faults.reconnections,
+    }
+    named = [f"{n} {name}{('es' if name[-1] == 's' else 's') * (n > 1)}" for name, n in events.items() if n]
+    return f"survived {', '.join(named)}; paused for {_seconds(faults.paused_seconds)}" if named else "none"
+
+
+def _describe_estimate(known: Mapping[str, float]) -> str:
+    if "ddp_step_seconds_min" not in known:
+        return ""
+    own, low, high = (
+        known[name] for name in ("step_seconds", "ddp_step_seconds_min", "ddp_step_seconds_max")
+    )
+    if low / own >= _NOTICEABLE:
+        verdict = f"this run's steps were {_span(f'{low / own:.1f}', f'{high / own:.1f}')} times as fast"
+    elif own / high >= _NOTICEABLE:
+        verdict = "this run was slower than DDP"
+    else:
+        verdict = f"this run was {'not clearly' if high / own >= _NOTICEABLE else 'not'} faster than DDP"
+    return f"a step of DDP would take {_span(_seconds(low), _seconds(high))} on this link: {verdict}"
+
+
+def _span(low: str, high: str) -> str:
+    return low if low == high else f"{low} to {high}"
+
+
+def _seconds(value: float) -> str:
+    return f"{_rounded(value * 1000)} ms" if value < 0.9995 else f"{_rounded(value)} s"
+
+
+def _scaled(value: float, unit: str) -> str:
+    scales = ((1e9, "G"), (1e6, "M"), (1e3, "k"))
+    scale, prefix = next(((scale, prefix) for scale, prefix in scales if value >= scale), (1, ""))
+    return f"{_rounded(value / scale)} {prefix}{unit}"
+
+
+def _rounded(value: float) -> str:
+    return f"{value:.3g}" if value < 100 else f"{value:.0f}"

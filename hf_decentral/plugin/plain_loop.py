@@ -1,0 +1,117 @@
+"""An unmodified Accelerate loop with plain All-Reduce: it trains and saves as stock, and gets a report."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from accelerate import Accelerator
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral.checkpoint.disks import announce_disks, find_writers
+from hf_decentral.checkpoint.folder import numbered
+from hf_decentral.engine.gradient_handler import AllReduceHandler
+from hf_decentral.engine.handler import SyncConfig, check_same
+from hf_decentral.plugin import launch
+from hf_decentral.plugin.report import RunReport, log_to_trackers
+from hf_decentral.plugin.settings import Settings
+from hf_decentral.plugin.unmodified import GRACE_SECONDS, Rendezvous, call_site
+
+Method = Callable[..., Any]
+_serial = count()
+
+
+class PlainLoop:
+    """Wraps a few methods of one Accelerator, which keeps this object alive."""
+
+    def __init__(self, accelerator: Accelerator, settings: Settings) -> None:
+        processes = accelerator.num_processes
+        hosts = None if settings.hosts is None else launch.host_numbers(settings.hosts, processes)
+        self._accelerator = accelerator
+        self._handler = AllReduceHandler(
+            SyncConfig(processes, hosts=hosts, comm_timeout=settings.comm_timeout)
+        )
+        self._report = RunReport(self._handler, settings, log_to_trackers(accelerator))
+        self._whole = not launch.is_sharded(accelerator)
+        names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
+        if processes > 1 and self._whole:
+            grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
+            self._rendezvous = Rendezvous(f"plain loop {next(_serial)}", grace)
+            accelerator.register_load_state_pre_hook(self._check_folder)
+            names.append("save_state")
+        for name in names:
+            method = getattr(self, f"_{name}", self._prepare)
+            setattr(accelerator, name, partial(method, getattr(accelerator, name)))
+
+    def _prepare(self, prepare: Method, *args: Any, **kwargs: Any) -> Any:
+        accelerator, handler = self._accelerator, self._handler
+        prepared = prepare(*args, **kwargs)
+        for model in accelerator._models:
+            # One process alone may prepare a model for evaluation, which is then not wrapped.
+            wrapped = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
+            if (wrapped or accelerator.num_processes == 1 or not self._whole) and model not in handler.models:
+                self._report.start(model, accelerator.device, self._whole)
+                handler.prepare_model(model)
+        for held in accelerator._optimizers:
+            if held.optimizer not in handler.optimizers and self._whole:
+                handler.prepare_optimizer(held.optimizer, handler.models)
+        return prepared
+
+    def _backward(self, backward: Method, loss: Tensor, **kwargs: Any) -> None:
+        self._handler.before_backward(loss, self._accelerator.scaler)
+        backward(loss, **kwargs)
+
+    def _free_memory(self, free: Method, *objects: Any) -> Any:
+        self._report.finish()
+        self._handler.reset()
+        return free(*objects)
+
+    def _end_training(self, end: Method) -> None:
+        self._report.finish() if sys.exc_info()[0] is None else self._report.discard()
+        end()
+
+    def _all_arrive(self, name: str) -> bool:
+        """Return whether there are several hosts, and every process makes this call."""
+        if not (self._report.hosts > 1 and dist.is_initialized()):
+            return False
+        return self._rendezvous.all_arrive(f"{name}/{call_site()}", 0)
+
+    def _save_state(self, save: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Save as stock, once on every disk."""
+        accelerator, project = self._accelerator, self._accelerator.project_configuration
+        automatic = project.automatic_checkpoint_naming
+        if not (automatic or output_dir is not None) or not self._all_arrive("save"):
+            return save(output_dir, *args, **kwargs)
+        folder = Path(project.project_dir, "checkpoints") if automatic else Path(output_dir)
+        writers = find_writers(folder, accelerator.process_index, self._handler.gather)
+        self._handler.gather(None)  # the markers are gone before Accelerate lists the folder
+        if accelerator.is_main_process:
+            announce_disks(str(folder if automatic else folder.parent), len(writers))
+        elif automatic and project.total_limit is not None and accelerator.process_index in writers:
+            earlier = list(
+                numbered(folder, "checkpoint_").values()
+            )  # Accelerate deletes on the first host only
+            for old in earlier[: max(0, len(earlier) + 1 - project.total_limit)]:
+                shutil.rmtree(old)
+        given, project.save_on_each_node = project.save_on_each_node, accelerator.process_index in writers
+        try:
+            return save(output_dir, *args, **kwargs)
+        finally:
+            project.save_on_each_node = given
+
+    def _check_folder(self, models: list[nn.Module], folder: str) -> None:
+        """Refuse to load the last checkpoint of each host if they stopped at different ones."""
+        if self._all_arrive("load"):
+            name = Path(folder).name
+            numbered_name = (
+                name if re.fullmatch(r"(checkpoint|step|epoch)[-_]?\d+", name) else "another folder"
+            )
+            check_same("the checkpoint to load", self._handler.gather(numbered_name))

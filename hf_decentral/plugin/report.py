@@ -1,0 +1,217 @@
+"""The start line of a run, and the report at its end.
+
+Only the start is collective. At the end each process leaves its totals in the launcher's store, and the first
+one waits a few seconds for them. So a report needs no process group, and survives workers that have gone.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import logging
+import os
+import socket
+import sys
+import time
+import uuid
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate import Accelerator
+from torch import Tensor, nn
+from torch._C._distributed_c10d import PrefixStore
+from torch.nn.parameter import is_lazy
+
+from hf_decentral.engine.bucket import local
+from hf_decentral.engine.handler import SyncHandler
+from hf_decentral.engine.tally import Totals
+from hf_decentral.plugin import launch
+from hf_decentral.plugin.figures import Measured, compute_figures, write_lines
+from hf_decentral.plugin.settings import Settings
+from hf_decentral.plugin.start_line import describe_run
+from hf_decentral.transport.link_test import measure_link
+from hf_decentral.transport.processes import carried_from, numbered, place
+
+logger = logging.getLogger(__name__)
+Figures = dict[str, float]
+_PATIENCE_SECONDS = 5.0
+_unfinished: dict[RunReport, None] = {}
+
+
+class RunReport:
+    """Says how a handler synchronizes the workers, and in the end what that gained.
+
+    It keeps no model alive. A report that is not finished by then is finished when the process exits.
+
+    Args:
+        log: passes the figures to the trackers, on the first process.
+    """
+
+    def __init__(
+        self, handler: SyncHandler, settings: Settings, log: Callable[[Figures], object] | None = None
+    ) -> None:
+        self._handler, self._tally = weakref.ref(handler), handler.tally
+        self._settings, self._log, self._is_ddp = settings, log, handler.is_stock
+        self._pid, self._rank, self._round = os.getpid(), 0, 0
+        self._units: list[int] = []  # of each process: its host, or its worker if there is one host
+        self._unit = "host"
+        self._names: dict[int, str] = {}
+        self._store: Any = None
+        self._result: tuple[Figures, str] | None = None
+
+    def start(self, model: nn.Module, device: torch.device, measures: bool = True) -> None:
+        """Print the start line and measure the link, at the first call; count steps from now. Collective.
+
+        Args:
+            measures: False leaves out the report, for a run whose traffic the handler does not know.
+        """
+        if not self._units and (handler := self._handler()) is not None:
+            self._begin(handler, model, device, measures)
+        if self._tally.remote is not None:
+            atexit.unregister(_finish_at_exit)
+            atexit.register(_finish_at_exit)
+            _unfinished[self] = None
+
+    def _begin(self, handler: SyncHandler, model: nn.Module, device: torch.device, measures: bool) -> None:
+        size = sum(local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
+        places, sizes, tokens = zip(*handler.gather((place(), size, uuid.uuid4().hex)), strict=True)
+        workers, devices = handler.config.workers, len(places) // handler.config.workers
+        hosts = list(handler.config.hosts or numbered(places[::devices]))
+        self._rank = dist.get_rank() if len(places) > 1 else 0
+        if self._rank == 0:
+            launch.say(describe_run(self._settings, workers, len(places), len(set(hosts))))
+        if self._settings.lighthouse:  # its handler measures the link, when the hosts have met
+            self._units, self._tally.remote = [0], frozenset()
+            return
+        self._unit, units = ("host", hosts) if len(set(hosts)) > 1 else ("worker", list(range(workers)))
+        self._units = [unit for unit in units for _ in range(devices)]
+        if workers == 1 or not measures:
+            return
+        for unit, (name, _) in zip(self._units, places, strict=True):
+            self._names[unit] = f"host {unit} ({name})" if self._unit == "host" else f"worker {unit}"
+        self._store = PrefixStore(
+            f"hf_decentral/report/{tokens[0]}", dist.distributed_c10d._get_default_store()
+        )
+        self._tally.remote = frozenset(k for k, unit in enumerate(units) if unit != self._units[self._rank])
+        self._tally.ring_leaves = (self._rank // devices + 1) % workers in self._tally.remote
+        handler.stopwatch.on_gpu = device.type == "cuda"
+        if self._unit == "host":
+            with handler.naming():
+                self._tally.link = measure_link(_average_, len(places), max(sizes), carried_from(device))
+
+    @property
+    def hosts(self) -> int:
+        """The number of hosts, once the report has started."""
+        return len(set(self._units)) if self._unit == "host" else 1
+
+    def discard(self) -> None:
+        """Forget the steps so far, as after an error."""
+        self._tally.restart()
+        self._result = None
+        _unfinished.pop(self, None)
+        if not _unfinished:
+            atexit.unregister(_finish_at_exit)
+
+    def figures(self) -> Figures:
+        """Return the figures that :meth:`finish` will report, on the first process; they stay fixed."""
+        if self not in _unfinished or os.getpid() != self._pid:
+            return {}
+        if self._result is None:
+            self._result = {}, ""
+            with _never_failing():
+                if self._tally.totals().steps and (run := self._collect()) is not None:
+                    figures = compute_figures(run)
+                    self._result = figures, write_lines(run, figures)
+        return self._result[0]
+
+    def finish(self, log: bool = True) -> Figures:
+        """Print the report of the steps since the last one, and return its figures, on the first process.
+
+        All processes should call it, but it is not collective, and it never raises.
+        """
+        figures = self.figures()
+        with _never_failing():
+            if self._result is not None and self._result[1]:
+                launch.say(self._result[1])
+            if figures and log and self._log is not None:
+                self._log(figures)
+        self.discard()
+        return figures
+
+    def _collect(self) -> Measured | None:
+        own, tally = self._tally.totals(), self._tally
+        if self._settings.lighthouse:
+            slot = self._settings.slot or 0
+            seconds = tally.others | {slot: own.compute_seconds}
+            names, note = {k: f"slot {k}" for k in seconds}, f", on slot {slot} ({socket.gethostname()})"
+            return (
+                None
+                if self._rank
+                else Measured("host", [[own]], seconds, names, tally.link, tally.faults, note)
+            )
+        self._round += 1
+        if self._rank:
+            self._store.set(f"{self._round}/{self._rank}", json.dumps(asdict(own)))
+            return None
+        everybody = {0: own} | self._read_others()
+        missing = sorted({unit for rank, unit in enumerate(self._units) if rank not in everybody})
+        by_unit: dict[int, list[Totals]] = {}
+        for rank, totals in everybody.items():
+            by_unit.setdefault(self._units[rank], []).append(totals)
+        seconds = {unit: max(t.compute_seconds for t in totals) for unit, totals in by_unit.items()}
+        run = Measured(
+            self._unit, list(by_unit.values()), seconds, self._names, tally.link, is_ddp=self._is_ddp
+        )
+        if not missing:
+            return run
+        note = f"; no figures came from {', '.join(self._names[unit] for unit in missing)}"
+        return replace(run, note=note, is_complete=False)
+
+    def _read_others(self) -> dict[int, Totals]:
+        keys = {rank: f"{self._round}/{rank}" for rank in range(1, len(self._units))}
+        deadline = time.monotonic() + _PATIENCE_SECONDS
+        while not self._store.check(list(keys.values())) and time.monotonic() < deadline:
+            time.sleep(0.01)
+        there = {rank: key for rank, key in keys.items() if self._store.check([key])}
+        return {rank: Totals(**json.loads(self._store.get(key))) for rank, key in there.items()}
+
+
+@contextmanager
+def _never_failing() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # a report must not cost a finished training
+        logger.warning("The report of this run is incomplete (%s: %s).", type(error).__name__, error)
+
+
+def log_to_trackers(accelerator: Accelerator) -> Callable[[Figures], None]:
+    """Return what ``accelerator.log`` does, without keeping the Accelerator and its models alive."""
+    trackers = accelerator.trackers
+
+    def log(figures: Figures) -> None:
+        for tracker in trackers:
+            tracker.log(figures, step=None)
+
+    return log
+
+
+def _average_(values: Tensor) -> None:
+    dist.all_reduce(values)
+    values.div_(dist.get_world_size())
+
+
+def finish_reports() -> None:
+    """Finish the reports of all runs of this process; see :meth:`RunReport.finish`."""
+    for report in list(_unfinished):
+        report.finish()
+
+
+def _finish_at_exit() -> None:
+    """After an error, the error is the last word, and the process must not linger."""
+    if not hasattr(sys, "last_value"):
+        finish_reports()

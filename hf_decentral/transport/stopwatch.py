@@ -1,0 +1,54 @@
+"""Add up waits without making the host wait for a GPU."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+
+class Stopwatch:
+    """Times spans on the host, or between events of the current stream if ``on_gpu``."""
+
+    def __init__(self) -> None:
+        self.on_gpu = False
+        self._seconds = 0.0
+        self._spans: deque[tuple[Any, Any]] = deque()
+
+    @property
+    def seconds(self) -> float:
+        """The sum of all spans; one of a stream counts once the GPU has passed it."""
+        self._add_finished()
+        return self._seconds
+
+    def _add_finished(self) -> None:
+        while self._spans and self._spans[0][1].query():
+            began, ended = self._spans.popleft()
+            self._seconds += began.elapsed_time(ended) / 1000
+
+    def mark(self) -> Any:
+        """Return the present moment, for :meth:`add_since`."""
+        if not self.on_gpu:
+            return time.perf_counter()
+        event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        event.record()
+        return event
+
+    def add_since(self, began: Any) -> None:
+        """Add the span from a :meth:`mark` until now."""
+        if self.on_gpu:
+            self._spans.append((began, self.mark()))
+            self._add_finished()
+        else:
+            self._seconds += self.mark() - began
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Add the span of a block."""
+        began = self.mark()
+        yield
+        self.add_since(began)
