@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from hf_decentral import averaging, topology
 from hf_decentral.cli.app import build_app
+from hf_decentral.files import manual_page
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -49,6 +50,15 @@ def test_every_path_that_they_name_is_there() -> None:
     assert missing <= {"hf_decentral/averaging/part_way.py"}, missing
 
 
+def test_every_page_that_the_code_cites_is_there() -> None:
+    folders = ("hf_decentral", "scripts", "accelerate_configs")
+    sources = [path for name in folders for end in ("py", "yaml") for path in (ROOT / name).rglob(f"*.{end}")]
+    text = "\n".join(path.read_text(encoding="utf-8") for path in sources)
+    cited = set(re.findall(r"(?:docs/|manual_page\(.)([\w/]+\.md)", text))
+    assert len(cited) > 5
+    assert not {name for name in cited if not manual_page(name).is_file()}
+
+
 @pytest.mark.parametrize("page", [TOPOLOGIES, AVERAGING], ids=lambda page: page.stem)
 def test_its_python_runs(page: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", page.read_text(encoding="utf-8"), flags=re.S)
@@ -66,14 +76,14 @@ def test_the_commands_about_topologies_run() -> None:
 
 def test_every_topology_is_in_both_tables() -> None:
     text = TOPOLOGIES.read_text(encoding="utf-8")
-    choice, speed = text.split("## How fast workers come together")
+    choice, speed = text.split("## Mixing speed")
     for name in topology.names():
         assert f"| `{name}`" in choice, name
         assert re.search(rf"^\|.*`{name}`.*\|", speed, flags=re.M), name
 
 
 def test_every_codec_is_in_its_table() -> None:
-    text = AVERAGING.read_text(encoding="utf-8")
+    text = AVERAGING.read_text(encoding="utf-8").split("## Compressed gossip")[1]
     named = set(re.findall(r"`(\w+)[(`]", "\n".join(re.findall(r"^\|.*$", text, flags=re.M))))
     assert named == {"plain", "bf16", "fp16", "int8", "int4", "top_k", "random_k", "low_rank"}
     assert named <= set(averaging.names())

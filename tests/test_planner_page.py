@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
+import subprocess
 from functools import partial
 from pathlib import Path
 
@@ -14,17 +16,21 @@ from hf_decentral.cli.app import build_app
 from hf_decentral.timing import Prediction
 from hf_decentral.timing.planning import scaling
 from hf_decentral.timing.prices import PRICES
+from tests import warm
 
 TEXT = (Path(__file__).resolve().parent.parent / "docs" / "planner.md").read_text(encoding="utf-8")
 PYTHON = re.findall(r"```python\n(.*?)```", TEXT, flags=re.S)
-COMMANDS = [
-    line for block in re.findall(r"```bash\n(.*?)```", TEXT, flags=re.S) for line in block.splitlines()
-]
+*PLANS, CALIBRATION = re.findall(r"```bash\n(.*?)```", TEXT, flags=re.S)
+COMMANDS = [line for block in PLANS for line in block.splitlines()]
 
 
-@pytest.mark.parametrize("code", PYTHON, ids=range(len(PYTHON)))
-def test_its_python_runs(code: str) -> None:
+def run(code: str) -> None:
     exec(compile(code, "docs/planner.md", "exec"), {"__name__": "page"})
+
+
+def test_its_python_runs() -> None:
+    assert len(PYTHON) == 3  # the other two run below
+    run(PYTHON[0])
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=range(len(COMMANDS)))
@@ -49,3 +55,31 @@ def test_its_keys_are_those_of_a_row() -> None:
     columns = TEXT.split("## What the columns mean")[1].split("## ")[0]
     keys = set(re.findall(r"`(\w+)`", columns)) & {*Prediction.__dataclass_fields__}
     assert keys == {*Prediction.__dataclass_fields__}
+
+
+def test_its_exchanges(capsys: pytest.CaptureFixture[str]) -> None:
+    run(PYTHON[1])
+    # 31/16 and 7/4 of 260 MB at 25 Gbit/s, 3/2 at 160 inside a host; latencies are up to 2 ms of it.
+    assert re.findall(r"(\d+) to (\d+) ms", capsys.readouterr().out) == [("163", "163"), ("20", "146")]
+
+
+def test_its_steps(capsys: pytest.CaptureFixture[str]) -> None:
+    run(PYTHON[2])
+    result = dict(re.findall(r"(\w+) ([\d.]+)", capsys.readouterr().out))
+    assert set(result) == {"complete", "ring", "barrier"}
+    for name, text in {"complete": 1.26, "ring": 1.18, "barrier": 1.86}.items():
+        assert float(result[name]) == pytest.approx(text, rel=0.05) and f"{text} s" in TEXT
+
+
+def test_its_calibration_writes_the_keys_that_it_names(tmp_path: Path) -> None:
+    for command in CALIBRATION.splitlines():
+        words = [warm.PYTHON, "-m", "hf_decentral.cli", *shlex.split(command)[1:]]
+        results = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=150)
+        assert results.returncode == 0, results.stdout + results.stderr
+    assert "recommended:" in results.stdout
+    content = json.loads((tmp_path / "cluster.json").read_text(encoding="utf-8"))
+    named = re.findall(r"`((?:cluster|work|about)\.(?!json)\w+)`", TEXT)
+    assert len(named) > 15
+    for name in named:
+        part, key = name.split(".")
+        assert key in content[part], name

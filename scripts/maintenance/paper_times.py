@@ -1,7 +1,7 @@
 """The times that "From Promise to Practice" (arXiv 2410.11998) published, beside those of the runtime model.
 
     python scripts/maintenance/paper_times.py                # a table, in ten seconds
-    python scripts/maintenance/paper_times.py --markdown     # the table of docs/runtime_model.md
+    python scripts/maintenance/paper_times.py --markdown     # the same as Markdown
     python scripts/maintenance/paper_times.py --json times.json --png times.png
 
 Each published pair is a baseline and what replaces it. Per row one number that the paper does not give is

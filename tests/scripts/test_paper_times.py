@@ -1,4 +1,4 @@
-"""The published times beside the model's: the arithmetic by hand, and the table of the page."""
+"""The published times beside the model's: the arithmetic by hand, and the gains on the page."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import importlib.util
 import json
 import math
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -18,7 +19,7 @@ from tests.warm import PYTHON
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "scripts" / "paper_times.py"
-PAGE = ROOT / "docs" / "runtime_model.md"
+PAGE = ROOT / "docs" / "planner.md"
 
 
 @pytest.fixture(scope="module")
@@ -108,17 +109,15 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
     return run.stdout, folder
 
 
-def test_the_page_has_this_table(told: tuple[str, Path]):
-    """To the last digit but one: a generator of random numbers may round otherwise."""
-    printed, page = told[0].splitlines(), PAGE.read_text(encoding="utf-8").splitlines()
-    begin = page.index(printed[0])
-    assert page[begin + len(printed)] == ""  # and no row more
-    for ours, theirs in zip(printed, page[begin:], strict=False):
-        for cell, shown in zip(ours.split("|"), theirs.split("|"), strict=True):
-            try:
-                assert float(cell.strip(" %")) == pytest.approx(float(shown.strip(" %")), abs=0.11)
-            except ValueError:
-                assert cell.split(":")[0].lstrip(" 0123456789.") == shown.split(":")[0].lstrip(" 0123456789.")
+def test_the_page_has_these_gains(told: tuple[str, Path]):
+    lines, page = told[0].splitlines(), PAGE.read_text(encoding="utf-8")
+    shown = re.search(r"gain of (\d+) % for GPT-2 \(published: (\d+) %\), (.*)", page)
+    gains = [(shown[1], shown[2]), *re.findall(r"(\d+) % on [^(]*\((\d+) %\)", shown[3])]
+    rows = ("AER | float32; 200 and", "32 A40.*base.*one ring", "64 T4.*ResNet-50")
+    for row, (model, published) in zip(rows, gains, strict=True):
+        (cells,) = [line.split("|") for line in lines if re.search(row.replace("|", r"\|"), line)]
+        assert float(cells[-2].strip(" %")) == pytest.approx(int(model), abs=0.6)
+        assert float(cells[-3].strip(" %")) == pytest.approx(int(published), abs=0.6)
 
 
 def test_the_file_has_what_the_table_has(script: ModuleType, told: tuple[str, Path]):

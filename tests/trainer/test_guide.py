@@ -18,9 +18,8 @@ from tests.trainer.runs import settings
 
 pytestmark = pytest.mark.processes
 GUIDE = Path(__file__).parents[2] / "docs" / "trainer.md"
-
-
-BLOCKS = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+REFERENCE, SETTINGS = GUIDE.with_name("reference.md"), GUIDE.with_name("settings.md")
+BLOCKS = re.findall(r"```python\n(.*?)```", GUIDE.read_text() + REFERENCE.read_text(), re.DOTALL)
 
 
 def _blocks(rank: int, folder: str) -> None:
@@ -62,5 +61,6 @@ def test_an_interrupt_ends_the_training_with_a_checkpoint(tmp_path: Path) -> Non
 
 def test_every_argument_of_ours_is_told_of() -> None:
     text = GUIDE.read_text()
+    rows = "".join(re.findall(r"^\| (`.*?) \|", SETTINGS.read_text(), re.MULTILINE))
     for argument in dataclasses.fields(DecentralizedArguments):
-        assert f"`--{argument.name}`" in text or argument.name == "optim"  # which is transformers' own
+        assert f"`--{argument.name}`" in text or f"`{argument.name}`" in rows, argument.name
