@@ -83,8 +83,8 @@ def world(environment: Mapping[str, str]) -> Iterator[Check]:
     started = environment.get("WORLD_SIZE", "")
     cpu = environment.get("ACCELERATE_USE_CPU", "").lower() in ("1", "true", "yes", "on", "y", "t")
     fix = (
-        "make it Accelerator(cpu=not torch.accelerator.is_available()), or set ACCELERATE_USE_CPU=true "
-        "before the launch; DecentralizedPlugin refuses to train otherwise"
+        "in a script that attaches DecentralizedPlugin itself, write Accelerator(cpu=use_cpu()) with "
+        "`from hf_decentral.plugin.devices import use_cpu`, or set ACCELERATE_USE_CPU=true"
     )
     if started.isdigit() and int(started) > 1:
         seen = Accelerator().num_processes
@@ -120,7 +120,6 @@ def host_name(environment: Mapping[str, str]) -> Iterator[Check]:
     """The address under which gloo makes this machine known to other workers."""
     interface, name = environment.get("GLOO_SOCKET_IFNAME", ""), socket.gethostname()
     known = ", ".join(sorted(psutil.net_if_addrs()))
-    several = f"for several machines export GLOO_SOCKET_IFNAME (and NCCL_SOCKET_IFNAME), one of {known}"
     if interface:
         there = {*interface.split(",")} <= {*known.split(", ")}
         yield examined(
@@ -130,14 +129,12 @@ def host_name(environment: Mapping[str, str]) -> Iterator[Check]:
     try:
         address = socket.gethostbyname(name)
     except OSError as error:
-        fix = f"add {name} to /etc/hosts, or export GLOO_SOCKET_IFNAME=lo (one machine); {several}"
+        fix = f"add {name} to /etc/hosts, or export GLOO_SOCKET_IFNAME=lo (one machine)"
         yield examined("host name", f"{name} has no address ({error})", fix)
         return
     if address.startswith("127."):
-        state = f"{name} is {address}: right for one machine, unreachable from another"
-        yield examined("host name", state, several, "warn")
-    else:
-        yield examined("host name", f"{name} is {address}")
+        address += "; on several machines the interface is taken from the route to the first one"
+    yield examined("host name", f"{name} is {address}")
 
 
 def shared_memory(environment: Mapping[str, str]) -> Iterator[Check]:
