@@ -76,7 +76,7 @@ __getattr__ = later(
 install()
 
 # At import, because a script creates its process group before it calls anything of this package.
-if os.environ.get("WORLD_SIZE", "1") not in ("1", os.environ.get("LOCAL_WORLD_SIZE")):
+if "WORLD_SIZE" in os.environ:
     from hf_decentral import network
 
     network.choose_interface()

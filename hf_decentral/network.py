@@ -62,9 +62,12 @@ def choose_interface() -> None:
 
     An interface that the user has named stays, and also serves the other backend if it is a single one.
     """
+    one_host = os.environ.get("WORLD_SIZE", "1") in ("1", os.environ.get("LOCAL_WORLD_SIZE"))
+    if one_host or not os.environ.get("MASTER_ADDR"):
+        return
     named = {name: os.environ.get(name) for name in INTERFACE_VARIABLES}
     named["NCCL_SOCKET_IFNAME"] = named["NCCL_SOCKET_IFNAME"] or _nccl_conf_interface()
-    if all(named.values()) or not os.environ.get("MASTER_ADDR"):
+    if all(named.values()):
         return
     given = next(filter(None, named.values()), "").removeprefix("=")
     interface = given if given in psutil.net_if_addrs() else _interface_to(os.environ["MASTER_ADDR"])

@@ -43,7 +43,7 @@ from typing import Any
 
 import psutil
 
-from hf_decentral import startup
+from hf_decentral import network, startup
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = Path(os.environ.get("WARM_FOLDER") or tempfile.mkdtemp(prefix="warm"))
@@ -311,6 +311,8 @@ def _become(request: Any, files: list[int]) -> list[str]:
     sys.executable = PYTHON
     multiprocessing.set_executable(PYTHON)
     np.random.seed()  # Python's own generator does this by itself
+    if any("hf_decentral" in word for word in startup.redirect(words) or words):
+        network.choose_interface()  # what importing the package does in a new process
     flags, words = _flags(startup.redirect(words) or words)  # what the start-up hook does in a new process
     if "-u" in flags or os.environ.get("PYTHONUNBUFFERED"):
         sys.stdout = io.TextIOWrapper(io.FileIO(1, "w", closefd=False), write_through=True)  # type: ignore[arg-type]

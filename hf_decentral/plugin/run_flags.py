@@ -10,7 +10,7 @@ from hf_decentral.errors import unknown_name
 from hf_decentral.plugin import launch, settings
 
 NAMES = ("optim", *settings.NAMES)
-_OUR_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuon"}
+GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuon"}
 
 
 class Flags:
@@ -58,7 +58,7 @@ class Flags:
         # A script may parse a generic name such as --order without argparse, so one must clearly be ours.
         ours = {"topology", "averaging", "lighthouse"} & flags.keys()
         ours |= {"slot"} & flags.keys() if "lighthouse" in settings.named() else set()
-        if ours or flags.get("optim", "").lower() in _OUR_OPTIMIZERS:
+        if ours or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS:
             launch.warn_once(f"The script does not declare {_shown(flags)}; hf_decentral takes it.")
             self.applied, self._unclaimed = flags | self.applied, {}
             self._export()

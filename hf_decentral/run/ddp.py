@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from functools import partial
 from typing import Any
 
@@ -21,6 +21,7 @@ from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, check_same, gather_world
 from hf_decentral.errors import SettingsError
 from hf_decentral.plugin import launch, settings
+from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.run_flags import Flags
 from hf_decentral.run.methods import Method, wrap
 
@@ -38,37 +39,35 @@ class _HookSlot:
 
 
 class PlainDDP:
-    """Patch DistributedDataParallel for the rest of this process.
-
-    Attributes:
-        used: whether the script has wrapped a model, to which the settings were applied.
-    """
+    """Patch DistributedDataParallel for the rest of this process."""
 
     def __init__(self, flags: Flags) -> None:
         self._flags = flags
-        self._handler: AllReduceHandler | None = None
-        self._slots: weakref.WeakKeyDictionary[DistributedDataParallel, _HookSlot] = (
-            weakref.WeakKeyDictionary()
-        )
-        self.used = False
+        self._run: tuple[AllReduceHandler, RunReport] | None = None
+        self._slots: MutableMapping[DistributedDataParallel, _HookSlot] = weakref.WeakKeyDictionary()
         wrap(DistributedDataParallel, "__init__", self._init)
         wrap(DistributedDataParallel, "register_comm_hook", self._register)
         register_optimizer_step_pre_hook(self._before_step)
+
+    @property
+    def used(self) -> bool:
+        """Whether the script has wrapped a model, to which the settings were applied."""
+        return self._run is not None
 
     def _init(self, original: Method, model: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
         caller = sys._getframe(2).f_globals.get("__name__", "")
         if caller.startswith(_MANAGED) or not dist.is_initialized():
             original(model, *args, **kwargs)
             return
-        self.used = True
-        handler = self._make_handler()
         call = inspect.signature(original).bind(model, *args, **kwargs)
+        handler, report = self._run = self._run or self._begin()
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
         if not handler.is_stock and not sized:
             # Small buckets overlap with backward; torch.compile needs at least 1 MB.
             size = min(handler.config.bucket_mb, bucket_mb(call.arguments["module"]))
             call.arguments["bucket_cap_mb"] = max(size, 1)
         original(*call.args, **call.kwargs)
+        report.start(model, model.device)
         if not handler.is_stock:
             slot = _HookSlot()
             model.register_comm_hook(slot, comm_hook)
@@ -76,10 +75,8 @@ class PlainDDP:
             handler.prepare_ddp(model)
         handler.prepare_model(model)
 
-    def _make_handler(self) -> AllReduceHandler:
-        """Return the handler for all models of the script. Collective."""
-        if self._handler is not None:
-            return self._handler
+    def _begin(self) -> tuple[AllReduceHandler, RunReport]:
+        """Return the handler and the report for all models of the script. Collective."""
         self._flags.apply()
         run, workers = settings.allreduce_by_default(settings.resolve({})), dist.get_world_size()
         if run.lighthouse:
@@ -94,26 +91,25 @@ class PlainDDP:
             )
         hosts = None if run.hosts is None else launch.host_numbers(run.hosts, workers)
         check_same("the averaging and hosts", gather_world(f"{run.averaging}, {hosts}"))
-        config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb)
-        self._handler = AllReduceHandler(config)
-        return self._handler
+        handler = AllReduceHandler(SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb))
+        return handler, RunReport(handler, run)
 
-    def _register(
-        self, original: Method, model: DistributedDataParallel, state: object, hook: Method
-    ) -> None:
+    def _register(self, original: Method, model: DistributedDataParallel, state: Any, hook: Method) -> None:
         slot = self._slots.get(model)
+        if self._run is not None and model in self._run[0].models:  # the script's own call
+            self._run[1].discard()  # its traffic is unknown
+            if slot is not None and hook is not comm_hook:
+                launch.warn_once(
+                    "The averaging is not used: the script registers its own communication hook."
+                )
         if slot is None:
             original(model, state, hook)
-            return
-        if slot.reduce is not None and hook is not comm_hook:
-            launch.warn_once("The averaging is not used: the script registers its own communication hook.")
-        slot.reduce = partial(hook, state)
+        else:
+            slot.reduce = partial(hook, state)
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        handler = self._handler
-        if (
-            handler is not None
-            and optimizer not in handler.optimizers
-            and trained_by(optimizer, handler.models)
-        ):
+        if self._run is None:
+            return
+        handler = self._run[0]
+        if optimizer not in handler.optimizers and trained_by(optimizer, handler.models):
             handler.prepare_optimizer(optimizer, handler.models)

@@ -21,7 +21,9 @@ from hf_decentral.engine.consensus import alive
 from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin import launch, settings
 from hf_decentral.plugin.devices import use_cpu
+from hf_decentral.plugin.plain_loop import PlainLoop
 from hf_decentral.plugin.plugin import _PLUGIN
+from hf_decentral.plugin.report import finish_reports
 from hf_decentral.plugin.run_flags import Flags
 from hf_decentral.plugin.unmodified import UnmodifiedLoopPlugin
 from hf_decentral.run.ddp import PlainDDP
@@ -56,7 +58,8 @@ class Patches:
         register_optimizer_step_post_hook(lambda *_: self._check_used())
 
     def finish(self) -> None:
-        """Warn about settings that had no effect, and about weights that were never averaged."""
+        """Print the report; warn about settings that had no effect, and weights that were never averaged."""
+        finish_reports()
         self._check_used()
         if self._latest is not None:
             self._latest.check_end()
@@ -98,10 +101,8 @@ class Patches:
             launch.check_world(accelerator)
             plugin.check_agreement()
             accelerator.register_load_state_pre_hook(_refuse_plugin_checkpoint)
-            if accelerator.is_main_process:
-                workers = launch.counted(accelerator.num_processes, accelerator.num_processes)
-                launch.say(f"{workers}: topology=allreduce ({dict(run.sources)['topology']}), no plugin")
-            return False
+            PlainLoop(accelerator, run)
+            return True
         if run.algorithm:
             launch.warn_once(
                 f"algorithm={run.algorithm} runs with the script's own optimizer, and its state (such as "

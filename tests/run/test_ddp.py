@@ -1,0 +1,68 @@
+"""Scripts that wrap their model in DistributedDataParallel, with neither Accelerate nor the Trainer."""
+
+import subprocess
+
+import torch
+
+from tests.scripts.launches import environment, torchrun
+
+SCRIPT = """
+import copy, os
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+
+def train(prepare, steps):
+    torch.manual_seed(0)
+    model = DDP(torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 1)))
+    prepare(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.03)
+    torch.manual_seed(rank)
+    for step in range(steps):
+        x = torch.randn(32, 64)
+        loss = (model(x) - x[:, :1]).square().mean()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+    return {"weight": copy.deepcopy(model).module[0].weight, "loss": loss.item()}
+
+def attach(model):
+    coded = getattr(__import__("hf_decentral"), "Coded" + "AllReduce")("int4")
+    coded.attach(model)
+
+results = {
+    "unmodified": train(lambda model: None, 40),
+    "by hand": train(attach, 40),
+    "own hook": train(lambda model: model.register_comm_hook(None, allreduce_hook), 40),
+}
+torch.save(results, f"results{rank}.pt")
+dist.destroy_process_group()
+"""
+
+
+def launch(folder, **variables):
+    (folder / "train.py").write_text(SCRIPT)
+    words, variables = [*torchrun(2), "train.py"], environment(DECENTRAL_HOSTS="1,1", **variables)
+    return subprocess.run(words, cwd=folder, env=variables, capture_output=True, text=True, timeout=200)
+
+
+def test_gradients_are_quantized_unless_the_script_has_its_own_hook(tmp_path):
+    ended = launch(tmp_path, DECENTRAL_TOPOLOGY="allreduce", DECENTRAL_AVERAGING="int4")
+    assert ended.returncode == 0, ended.stderr
+    first, second = (torch.load(tmp_path / f"results{rank}.pt") for rank in range(2))
+    ours, exact = first["unmodified"], first["own hook"]
+    assert torch.equal(ours["weight"], second["unmodified"]["weight"])
+    assert torch.equal(ours["weight"], first["by hand"]["weight"])
+    assert 0 < (ours["weight"] - exact["weight"]).abs().max() < 0.01
+    assert ours["loss"] < 0.1  # from about 1
+    assert ended.stderr.count("its own communication hook") == 1 and "was not used" not in ended.stderr
+
+
+def test_gossip_is_refused(tmp_path):
+    ended = launch(tmp_path, DECENTRAL_TOPOLOGY="ring")
+    assert ended.returncode and "SettingsError" in ended.stderr and "'ring'" in ended.stderr
+    assert not list(tmp_path.glob("results*"))

@@ -1,0 +1,45 @@
+"""Every kind of install brings the start-up hook, and uninstalling removes it."""
+
+import subprocess
+import sys
+import sysconfig
+import venv
+
+import pytest
+
+from tests.scripts.launches import ROOT, environment
+
+SCRIPT = "import os, sys; print(*sys.orig_argv[1:], flush=True); os._exit(0)"
+
+
+def started_as(python, folder):
+    (folder / "train.py").write_text(SCRIPT)
+    worker = environment(LOCAL_RANK="0", TORCHELASTIC_RUN_ID="none", DECENTRAL_TOPOLOGY="aer", PYTHONPATH="")
+    return subprocess.check_output([python, "train.py"], cwd=folder, env=worker, text=True).strip()
+
+
+def test_the_editable_install_of_these_tests(tmp_path):
+    assert started_as(sys.executable, tmp_path) == "-m hf_decentral.run train.py"
+
+
+@pytest.mark.parametrize("source", [str(ROOT), f"git+{ROOT.as_uri()}"], ids=["wheel", "git URL"])
+def test_an_install_in_a_new_environment(tmp_path, source):
+    venv.create(tmp_path / "venv", symlinks=True)
+    python = tmp_path / "venv" / "bin" / "python"
+    [site] = tmp_path.glob("venv/lib/*/site-packages")
+    # The dependencies and pip; Python does not read the .pth files of a folder that is added in this way.
+    (site / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    assert started_as(python, tmp_path) == "train.py"
+    pip = [python, "-m", "pip", "--quiet"]
+    install = [
+        "install",
+        "--no-deps",
+        "--no-build-isolation",
+        "--no-index",
+        "--no-compile",
+        "--ignore-installed",
+    ]
+    subprocess.run([*pip, *install, source], check=True)
+    assert started_as(python, tmp_path) == "-m hf_decentral.run train.py"
+    subprocess.run([*pip, "uninstall", "--yes", "hf-decentral"], check=True)
+    assert [path.name for path in site.glob("*.pth")] == ["dependencies.pth"]

@@ -1,0 +1,176 @@
+"""The start-up hook: which processes it hands over to ``hf_decentral.run``, and which it leaves alone."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from accelerate.commands.launch import launch_command_parser
+
+from hf_decentral import startup
+from tests.scripts.launches import CONFIGS, ROOT, accelerate, environment
+
+RUN = ["-m", "hf_decentral.run"]
+WORKER = {"LOCAL_RANK": "1", "TORCHELASTIC_RUN_ID": "none", "DECENTRAL_AVERAGING": "int4"}
+
+
+@pytest.fixture
+def worker(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "environ", dict(WORKER))
+    return os.environ
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("-u train.py --optim accumadam -m x", "-u RUN train.py --optim accumadam -m x"),
+        ("-X faulthandler -Wignore train.py", "-X faulthandler -W ignore RUN train.py"),
+        ("-um pkg.train -c", "-u RUN -m pkg.train -c"),
+        ("-mpkg.train", "RUN -m pkg.train"),
+        ("-- accelerate.py", "RUN accelerate.py"),
+        ("-c print(1) train.py", None),
+        ("-", None),
+        ("", None),
+        ("-u -m hf_decentral.run train.py", None),
+        ("/venv/bin/hf-decentral bench", None),
+        ("/venv/bin/torchrun train.py", None),
+        ("-m accelerate.commands.launch train.py", None),
+    ],
+)
+def test_command_lines(worker, words, expected):
+    assert startup.redirect(words.split()) == (expected and expected.replace("RUN", " ".join(RUN)).split())
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"HF_DECENTRAL_AUTORUN": "0"},
+        {"DECENTRAL_AVERAGING": "", "DECENTRAL_COMM_TIMEOUT": "5"},
+        {"LOCAL_RANK": None},
+    ],
+    ids=["switched off", "nothing named", "not a worker"],
+)
+def test_it_leaves_other_processes_alone(worker, change):
+    worker.update(change)
+    if worker["LOCAL_RANK"] is None:
+        del worker["LOCAL_RANK"]
+    assert startup.redirect(["train.py"]) is None
+
+
+def test_a_workers_children_are_left_alone_unless_they_are_workers(worker):
+    startup.mark_running()
+    assert startup.redirect(["helper.py"]) is None
+    worker["LOCAL_RANK"] = "2"
+    assert startup.redirect(["train.py"]) == [*RUN, "train.py"]
+
+
+def test_workers_of_a_script_that_ran_without_the_hook_stay_like_it(worker, monkeypatch, capsys):
+    del worker["TORCHELASTIC_RUN_ID"]
+    monkeypatch.setattr(startup, "_parents", lambda: [(["python", "train.py"], Path())])
+    assert startup.redirect(["/home/me/train.py"]) is None
+    assert "python -m hf_decentral.run" in capsys.readouterr().err
+    monkeypatch.setattr(startup, "_parents", lambda: [(["python", *RUN, "train.py"], Path())])
+    assert startup.redirect(["/home/me/train.py"]) is not None
+
+
+@pytest.mark.parametrize(
+    ("source", "redirected"),
+    [
+        ("from hf_decentral import (\n    DecentralizedTrainer as Trainer,\n)", False),
+        ("import hf_decentral\nhf_decentral.decentralize(optimizer)", False),
+        ("from hf_decentral import AccumAdam  # not DecentralizedPlugin", True),
+        ("def decentralize(): ...", True),
+    ],
+)
+def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected):
+    Path("train.py").write_text(source)
+    assert (startup.redirect(["train.py"]) is not None) == redirected
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(
+    ("text", "named"),
+    [
+        ("mpirun_config:\r\n  decentral_topology: aer\r\n", True),
+        ('{"mpirun_config": {"decentral_averaging": "int4"}}', True),
+        ("algorithm: diloco", True),
+        ("mpirun_config:\n  decentralized-topolgy : aer", True),  # for the reader, which reports it
+        ("mpirun_config:\n  # decentral_topology: aer\n  decentral_comm_timeout: 5", False),
+        ("fp8_config:\n  amax_compute_algorithm: max", False),
+    ],
+)
+def test_files_that_name_a_way_to_synchronize(worker, text, named, encoding):
+    Path("launch.yaml").write_text(text, encoding=encoding)
+    worker.update(DECENTRAL_AVERAGING="", DECENTRAL_CONFIG="launch.yaml")
+    assert (startup.redirect(["train.py"]) is not None) == named
+
+
+def test_it_knows_the_switches_of_accelerate(tmp_path):
+    switches = {flag for a in launch_command_parser()._actions if a.nargs == 0 for flag in a.option_strings}
+    for switch in switches:
+        assert (
+            startup._config_of([switch, "--config_file", "a.yaml", "b.py"], tmp_path) == tmp_path / "a.yaml"
+        )
+
+
+def test_the_launch_file_of_trl(tmp_path):
+    flags = startup._launcher_flags(["python", "/venv/bin/trl", "sft", "--accelerate_config", "a.yaml"])
+    assert startup._config_of(flags, tmp_path) == tmp_path / "a.yaml"
+
+
+MODULES = "import json, sys; print(json.dumps([name for name in sys.modules if 'decentral' in name]))"
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {},
+        {"LOCAL_RANK": "0"},
+        {"DECENTRAL_TOPOLOGY": "aer"},
+        {"LOCAL_RANK": "0", "ACCELERATE_MIXED_PRECISION": "no"},
+    ],
+)
+def test_nothing_of_ours_is_imported_elsewhere(tmp_path, variables):
+    (tmp_path / "script.py").write_text(MODULES)
+    words = [sys.executable, "script.py"]
+    ended = subprocess.run(words, cwd=tmp_path, env=environment(**variables), capture_output=True, check=True)
+    assert json.loads(ended.stdout) == [] and not ended.stderr
+
+
+def test_a_misplaced_setting_in_the_launch_file_is_an_error(tmp_path):
+    text = (CONFIGS / "decentralized_aer.yaml").read_text().replace("decentral_topology", "topology")
+    (tmp_path / "launch.yaml").write_text(text)
+    words = [*accelerate(tmp_path / "launch.yaml", 2), ROOT / "scripts" / "examples" / "train.py"]
+    ended = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True)
+    assert ended.returncode and "'decentral_topology'" in ended.stderr
+    assert not (tmp_path / "runs").exists()
+
+
+SETS_VARIABLES = """
+import argparse, os, sys
+import settings_of_mine
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--topology")
+parser.parse_args()
+assert "torch" not in sys.modules
+from transformers import TrainingArguments
+from huggingface_hub import constants
+
+print(constants.HF_HOME, TrainingArguments.__name__, TrainingArguments("out").topology)
+print(os.environ.get("DECENTRAL_TOPOLOGY"))
+"""
+
+
+def test_the_installed_hook_patches_after_the_scripts_first_lines(tmp_path):
+    (tmp_path / "settings_of_mine.py").write_text("import os; os.environ['HF_HOME'] = 'my_cache'")
+    (tmp_path / "train.py").write_text(SETS_VARIABLES)
+    words = [sys.executable, "train.py", "--topology", "of_the_script"]
+    variables = environment(TORCHELASTIC_RUN_ID="none", DECENTRAL_AVERAGING="int4", LOCAL_RANK="-1")
+    ended = subprocess.run(words, cwd=tmp_path, env=variables, capture_output=True, text=True)
+    assert ended.stdout.split() == ["my_cache", "DecentralizedTrainingArguments", "None", "None"], (
+        ended.stderr
+    )
