@@ -66,7 +66,7 @@ def choose_interface() -> None:
     if one_host or not os.environ.get("MASTER_ADDR"):
         return
     named = {name: os.environ.get(name) for name in INTERFACE_VARIABLES}
-    named["NCCL_SOCKET_IFNAME"] = named["NCCL_SOCKET_IFNAME"] or _nccl_conf_interface()
+    named["NCCL_SOCKET_IFNAME"] = named["NCCL_SOCKET_IFNAME"] or nccl_conf_interface()
     if all(named.values()):
         return
     given = next(filter(None, named.values()), "").removeprefix("=")
@@ -75,7 +75,7 @@ def choose_interface() -> None:
         os.environ.update({k: v for k, v in interface_variables(str(interface)).items() if not named[k]})
 
 
-def _nccl_conf_interface() -> str | None:
+def nccl_conf_interface() -> str | None:
     """Return the interface in NCCL's own files, which the environment would override."""
     for path in (os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf"), "/etc/nccl.conf"):
         with suppress(OSError):

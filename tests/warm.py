@@ -289,7 +289,7 @@ def _become(request: Any, files: list[int]) -> list[str]:
     """Take over the program's files, folder and environment; returns the words for the interpreter."""
     program, words, folder, environment, numbers, ignored = request
     os.setsid()
-    for kind in ("net", "mnt"):  # `ip netns exec` starts programs on emulated hosts
+    for kind in ("net", "uts", "mnt"):  # `ip netns exec` starts programs on emulated hosts
         here, there = (os.open(f"/proc/{whose}/ns/{kind}", os.O_RDONLY) for whose in ("self", program))
         if not os.path.sameopenfile(here, there) and ctypes.CDLL(None).setns(there, 0):
             raise OSError(f"cannot enter the {kind} namespace of process {program}")
