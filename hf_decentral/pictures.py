@@ -20,6 +20,7 @@ _COLOURS = {
     "allreduce+bf16": "0.6", "untouched": "C8", "allreduce+int2": "indigo", "allreduce+int1": "C6",
     "one_peer_exponential": "C1", "aer": "C2", "complete": "C3", "ring": "C4", "hierarchical": "C5",
     "dpsgd": "C1", "gradient_tracking": "C2", "slowmo": "C3", "powergossip": "C4", "dadam": "C5",
+    "accumadam": "C0",
 }  # fmt: skip
 
 

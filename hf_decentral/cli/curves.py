@@ -160,7 +160,7 @@ UP = (
     Axis("effective_lr", "effective_lr", "effective learning rate", 100.0),
 )
 DASHES: tuple[Any, ...] = ("-", "--", ":", "-.", (0, (6, 1, 1, 1, 1, 1)), (0, (8, 3)))
-_CROWDED, _SHOWN = 10, 5  # of more curves than can be told apart only so many have a colour and a label
+_CROWDED, _SHOWN = 10, 6  # of more curves than can be told apart only so many have a colour and a label
 _DIVERGED = 3  # curves of which a panel says how many seeds they have
 _LOGARITHMIC = 8  # ratio of the largest and the least value from which the axis is logarithmic
 _FAR_APART = 5  # ratio of bytes from which their axis is logarithmic

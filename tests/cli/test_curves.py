@@ -104,16 +104,16 @@ def looks(axes: Any) -> list[tuple[str, str]]:
     return [(line.get_color(), str(line.get_linestyle())) for line in axes.lines]
 
 
-def test_of_27_algorithms_five_are_told_apart(figures: list[Figure], tmp_path: Path):
-    names = [*(f"method{number}" for number in range(25)), "dpsgd", "slowmo"]
+def test_of_27_algorithms_six_are_told_apart(figures: list[Figure], tmp_path: Path):
+    names = [*(f"method{number}" for number in range(24)), "dpsgd", "slowmo", "accumadam"]
     runs = [run(name, skew=skew, losses=(4.0, 2.0, 1.0)) for name in names for skew in (None, 0.1)]
     figure = shown(figures, runs, tmp_path)["loss_bytes.png"]
     left, right = figure.axes
     assert looks(left) == looks(right)
     bright = [line for line in right.lines if line.get_color() != pictures.GREY]
-    assert len(right.lines) == 27 and len({line.get_color() for line in bright}) == 5
-    assert {line.get_label() for line in bright} == {"dpsgd", "slowmo", "method0", "method1", "method2"}
-    assert "grey: 22 others" in figure.get_suptitle()
+    assert len(right.lines) == 27 and len({line.get_color() for line in bright}) == 6
+    assert {line.get_label() for line in bright} == {*names[-3:], *names[:3]}
+    assert "grey: 21 others" in figure.get_suptitle()
     # The labels stand beside the panels, inside the picture, and not upon each other.
     assert {text.get_text() for text in right.texts} == {line.get_label() for line in bright}
     figure.draw_without_rendering()
