@@ -1,9 +1,11 @@
-"""The published figures, against table 2 of the paper and the authors' scripts."""
+"""The published figures, against table 2 of the paper and the authors' scripts; METEOR without WordNet."""
 
 import pytest
 
+from hf_decentral.cli.reproduce import Reproduce
 from hf_decentral.experiments import paper, report
-from tests.experiments.test_report import gpt2
+from hf_decentral.experiments.runner import Runner
+from tests.experiments.test_report import gpt2, translation
 
 
 @pytest.mark.parametrize(
@@ -28,3 +30,20 @@ def test_published_times_stand_only_beside_a_run_of_that_size(tmp_path, steps, m
     methods = report.load([folder]).methods
     assert {figure.metric for _, figure in paper.matching(methods)} == metrics
     assert "4 hosts with 4 A100" in paper.differences(methods[0].runs[0])[-1]
+
+
+def test_missing_wordnet_is_reported_before_the_first_run(tmp_path, monkeypatch, capsys):
+    def stop(*_):
+        raise InterruptedError
+
+    monkeypatch.setenv("NLTK_DATA", str(tmp_path))
+    monkeypatch.setattr("nltk.data.path", [])
+    monkeypatch.setattr(Runner, "_train", stop)
+    with pytest.raises(InterruptedError):
+        Reproduce("translation", output_dir=tmp_path).run()
+    assert capsys.readouterr().out.count("WordNet was not found") == 1
+
+
+def test_the_note_on_missing_meteor_names_the_baseline_too(tmp_path):
+    (note,) = report.load([translation(tmp_path / name, 0.1) for name in ("baseline", "other")]).notes
+    assert "METEOR is missing for baseline, other" in note
