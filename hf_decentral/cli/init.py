@@ -18,6 +18,7 @@ _ESSENTIAL = (
     "scripts/pretrain_gpt2.py",
     "scripts/finetune_translation.py",
     "scripts/benchmark.py",
+    "scripts/examples/train.py",
     "scripts/recipes/",
     "scripts/slurm/",
 )
@@ -37,7 +38,7 @@ class Init:
     folder: Path = argument("Destination, created if needed. Default: the current folder.", Path())
     force: bool = flag(False, "Overwrite files that differ.")
     json: Path | None = flag(None, "Write the result there as JSON.")
-    all: bool = flag(False, "Also copy the research scripts, their plans and the examples.")
+    all: bool = flag(False, "Also copy the research scripts, their plans and the other examples.")
 
     def run(self) -> None:
         """Copy the files and report what was done."""

@@ -31,7 +31,15 @@ def test_it_copies_what_the_suggested_command_needs(tmp_path, monkeypatch, insta
 def test_research_scripts_are_copied_on_request(tmp_path):
     init.Init(tmp_path).run()
     copied = {path.name for path in (tmp_path / "scripts").iterdir()}
-    assert copied == {"pretrain_gpt2.py", "finetune_translation.py", "benchmark.py", "recipes", "slurm"}
+    assert copied == {
+        "pretrain_gpt2.py",
+        "finetune_translation.py",
+        "benchmark.py",
+        "recipes",
+        "slurm",
+        "examples",
+    }
+    assert [path.name for path in (tmp_path / "scripts/examples").iterdir()] == ["train.py"]  # the tutorial's
     init.Init(tmp_path, all=True).run()
     for name in ("fault_drill.py", "examples/gan.py", "plans/codecs.yaml"):
         assert (tmp_path / "scripts" / name).is_file()
