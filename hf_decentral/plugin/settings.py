@@ -33,6 +33,9 @@ ALLREDUCE = "allreduce"
 AUTO = "auto"
 """The topology that is chosen when the run knows its cluster; an algorithm writes its schedule around it."""
 
+# Set by `hf-decentral launch`: the averaging of a run that uses All-Reduce because nothing names a topology.
+_DEFAULT_AVERAGING = "DECENTRAL_DEFAULT_AVERAGING"
+
 
 @dataclass(frozen=True)
 class Settings:
@@ -160,13 +163,27 @@ def resolve(explicit: Mapping[str, Any], environment: Mapping[str, str] | None =
 def named() -> dict[str, tuple[Any, str]]:
     """Return the unchecked value and the source of each setting that the environment or a file names."""
     places = reversed(_launch_places(os.environ))
-    return {name: (value, source) for source, place in places for name, value in place.items()}
+    found = {name: (value, source) for source, place in places for name, value in place.items()}
+    default = os.environ.get(_DEFAULT_AVERAGING)
+    return {"averaging": (default, _DEFAULT_AVERAGING)} | found if default else found
+
+
+def check_values(values: Mapping[str, Any]) -> None:
+    """Check each name and value by itself; whether they go together may depend on the script."""
+    _check_names("setting", values)
+    for name, value in values.items():
+        _checked(name, value)
 
 
 def allreduce_by_default(run: Settings) -> Settings:
     """Return the settings for a script written for DDP: All-Reduce, unless a topology is named."""
     if run.fixed("topology"):
         return run
+    if default := os.environ.get(_DEFAULT_AVERAGING):
+        chosen = ["topology"] if run.fixed("averaging") else ["topology", "averaging"]
+        sources = dict(run.sources) | dict.fromkeys(chosen, _DEFAULT_AVERAGING)
+        averaging = run.averaging if run.fixed("averaging") else default
+        run = replace(run, averaging=averaging, sources=tuple(sources.items()))
     return replace(run, topology=ALLREDUCE, averaging=of_gradients(run.averaging))
 
 
@@ -174,6 +191,7 @@ def _launch_places(environment: Mapping[str, str]) -> list[tuple[str, dict[str, 
     """Return the settings of the environment and of the files, highest precedence first."""
     own = {key.lower(): value for key, value in environment.items() if key.startswith(PREFIX.upper())}
     config = own.pop(f"{PREFIX}config", "")
+    own.pop(_DEFAULT_AVERAGING.lower(), None)
     _check_names("setting in the environment:", own, PREFIX, ("config",))
     places = [("environment", {key.removeprefix(PREFIX): value for key, value in own.items() if value})]
     if config:

@@ -1,0 +1,162 @@
+"""Where the first machine listens, and how the others reach it."""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import os
+import socket
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import psutil
+
+from hf_decentral.elastic.config import join_address, split_address
+from hf_decentral.errors import LaunchError, SettingsError
+from hf_decentral.network import (
+    INTERFACE_VARIABLES,
+    interface_of,
+    interface_variables,
+    nccl_conf_interface,
+    source_address,
+)
+
+PORT = 29400
+NO_ANSWER, REFUSED, NO_ROUTE = "no answer", "connection refused", "no route"
+CONNECT_SECONDS = 4.0  # covers two lost SYN packets
+_LOCAL_INTERFACES = ("docker", "br-", "veth", "virbr", "lxcbr", "lxdbr", "cni", "flannel", "podman")
+_ELSEWHERE = "198.51.100.1"  # reserved for documentation, so only the default route leads there
+
+Endpoint = tuple[str, int]
+
+
+def parse_endpoints(text: str) -> list[Endpoint]:
+    """Return the endpoints of ``--join``: ``HOST[:PORT]``, separated by commas."""
+    endpoints = []
+    for part in text.split(","):
+        has_port = ":" in part.rpartition("]")[2]
+        try:
+            host, port = split_address(part if has_port else f"{part}:{PORT}")
+            host.encode("idna")
+        except (SettingsError, UnicodeError):
+            host, port = "", 0
+        if not port:
+            raise SettingsError(
+                f"--join {text!r} was given",
+                f"expected the first machine's HOST:PORT, such as 192.0.2.1:{PORT}",
+                "copy the line that the first machine prints",
+            )
+        endpoints.append((host, port))
+    return endpoints
+
+
+def format_endpoints(endpoints: Sequence[Endpoint]) -> str:
+    """Return endpoints as ``--join`` takes them."""
+    return ",".join(join_address(*endpoint) for endpoint in endpoints)
+
+
+def _addresses_on(interface: str) -> list[str]:
+    """Return an interface's addresses, IPv4 first, without link-local IPv6 ones."""
+    entries = sorted(psutil.net_if_addrs().get(interface, []), key=lambda entry: entry.family)
+    found = [entry.address for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6)]
+    return [address for address in found if not address.startswith("fe80:")]
+
+
+def named_address() -> str | None:
+    """Return the address on the interface that the user has named for gloo, or else for NCCL."""
+    gloo, nccl = (os.environ.get(name, "").split(",")[0] for name in INTERFACE_VARIABLES)
+    if gloo and not _addresses_on(gloo):
+        raise SettingsError(
+            f"GLOO_SOCKET_IFNAME={gloo!r} is set, but this machine has no address on such an interface",
+            f"expected one of {', '.join(filter(_addresses_on, psutil.net_if_addrs()))}",
+            "unset it: the launcher then finds the interface",
+        )
+    # NCCL's variable may also hold a prefix or an exclusion, which name no single interface.
+    return next(iter(_addresses_on(gloo or nccl.removeprefix("="))), None)
+
+
+def training_address(routed: str) -> str:
+    """Return the address at which gloo will listen, given this machine's address on the route to the others.
+
+    It differs if the user has named an interface, or if the interface has several addresses.
+    """
+    return named_address() or next(iter(_addresses_on(interface_of(routed) or "")), routed)
+
+
+def interface_environment(address: str) -> dict[str, str]:
+    """Return the variables that bind gloo and NCCL to this address, except those that the user has set."""
+    interface = interface_of(address)
+    variables = interface_variables(interface) if interface else {}
+    if nccl_conf_interface():
+        variables.pop("NCCL_SOCKET_IFNAME", None)
+    return {name: value for name, value in variables.items() if not os.environ.get(name)}
+
+
+def own_addresses() -> list[str]:
+    """Return the addresses at which other machines may reach this one, private ones first."""
+    if named := named_address():
+        return [named]
+    default = ""
+    with suppress(OSError):
+        default = source_address(_ELSEWHERE)
+    up = [name for name, stats in psutil.net_if_stats().items() if stats.isup and name != "lo"]
+    first = {name: addresses[0] for name in up if (addresses := _addresses_on(name))}
+    found = [a for name, a in first.items() if a == default or not name.startswith(_LOCAL_INTERFACES)]
+    found.sort(key=lambda address: (ipaddress.ip_address(address).is_global, address != default))
+    return found or list(first.values()) or ["127.0.0.1"]
+
+
+def listen(address: str, port: int) -> socket.socket:
+    """Return a listening socket; an empty address stands for all of this machine's."""
+    both = not address and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if both or ":" in address else socket.AF_INET
+    try:
+        return socket.create_server((address, port), family=family, backlog=128, dualstack_ipv6=both)
+    except OSError as error:
+        taken = error.errno == errno.EADDRINUSE
+        raise LaunchError(
+            f"port {port} cannot be opened{f' at {address}' if address else ''} ({describe_error(error)})",
+            "expected a free port at an address of this machine",
+            "end the launch that uses it, or give another --port" if taken else "check --address and --port",
+        ) from error
+
+
+def reserve_port() -> socket.socket:
+    """Return a socket that holds a free port. It does not listen, so a server can bind the same port."""
+    holder = socket.socket()
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("", 0))
+    return holder
+
+
+def describe_error(error: OSError) -> str:
+    """Return why a connection failed, in a few words."""
+    if isinstance(error, socket.gaierror):
+        return "unknown host name"
+    if isinstance(error, TimeoutError):
+        return NO_ANSWER
+    if error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH):
+        return NO_ROUTE
+    return os.strerror(error.errno).lower() if error.errno else str(error)
+
+
+def _try_endpoint(endpoint: Endpoint) -> tuple[str, str]:
+    try:
+        with socket.create_connection(endpoint, CONNECT_SECONDS) as connection:
+            return connection.getpeername()[0], ""
+    except OSError as error:
+        return "", describe_error(error)
+
+
+def find_endpoint(endpoints: Sequence[Endpoint]) -> tuple[Endpoint | None, list[str]]:
+    """Return the first endpoint that accepts a connection, with a numeric address; or None and why not."""
+    pool = ThreadPoolExecutor(len(endpoints))
+    attempts = pool.map(_try_endpoint, endpoints)
+    pool.shutdown(wait=False)
+    problems = []
+    for (_, port), (address, problem) in zip(endpoints, attempts, strict=True):
+        if address:
+            return (address, port), []
+        problems.append(problem)
+    return None, problems

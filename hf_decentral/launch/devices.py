@@ -1,0 +1,55 @@
+"""Count this machine's GPUs and cores, and decide how many workers it runs."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from hf_decentral.errors import SettingsError
+from hf_decentral.launch.messages import Machine
+from hf_decentral.launch.output import count
+
+_CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
+
+
+def find_gpus() -> list[str]:
+    """Return the names of the visible GPUs; none if Accelerate is told to use CPUs."""
+    import torch
+
+    use_cpu = os.environ.get("ACCELERATE_USE_CPU", "").lower() in ("1", "y", "yes", "t", "true", "on")
+    if use_cpu or not torch.cuda.is_available():
+        return []
+    return [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+
+
+def count_cores() -> int:
+    """Return the physical cores that this process may use, also in a container."""
+    limits = [len(os.sched_getaffinity(0)), psutil.cpu_count(logical=False) or math.inf]
+    with suppress(OSError, ValueError):  # "max" stands for no limit
+        quota, period = map(int, _CPU_QUOTA.read_text().split())
+        limits.append(quota // period)
+    return max(1, int(min(limits)))
+
+
+def count_processes(asked: int | None, gpus: int) -> int:
+    """Return the number of workers: one for each GPU, or one that uses all cores."""
+    if asked is not None and 0 < gpus < asked:
+        raise SettingsError(
+            f"--processes {asked} was given on a machine with {count(gpus, 'GPU')}",
+            "NCCL needs a GPU for each process",
+            "leave it out, or train on CPUs with CUDA_VISIBLE_DEVICES= before the command",
+        )
+    return asked or gpus or 1
+
+
+def describe_devices(machine: Machine) -> str:
+    """Return ``2 x NVIDIA A100`` or ``8 CPU cores``."""
+    used = Counter(machine.gpus[: machine.processes])
+    return ", ".join(f"{number} x {name}" for name, number in used.items()) or count(
+        machine.cores, "CPU core"
+    )

@@ -1,0 +1,106 @@
+"""The parent of one worker, between it and torchrun: ``python -I -S guard.py FOLDER COMMAND...``.
+
+torchrun tells nobody of a failed worker until the others have ended, which can take 30 s, and it kills
+workers that are saving. So the guard reports to the launcher, through files in FOLDER:
+
+- it writes the worker's exit status and last output to ``LOCAL_RANK.json``, and stays alive, so that
+  torchrun does not act;
+- it sends the worker the signal whose number appears in ``signal``, once;
+- it kills its process group when the launcher's lock on FOLDER is gone, even if the launcher was killed.
+
+It imports only the standard library, and starts in milliseconds.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import termios
+import threading
+import time
+import tty
+from contextlib import suppress
+
+SIGNAL_FILE = "signal"
+_TAIL_BYTES = 16_384
+_POLL_SECONDS = 0.1
+
+
+class _Relay:
+    """Copies the worker's output to one of this process's streams, and keeps its end."""
+
+    def __init__(self, stream: int) -> None:
+        self.tail = b""
+        self._stream, self._busy = stream, threading.Lock()
+        if os.isatty(stream):  # progress bars and colours need a terminal
+            self._reader, self.writer = os.openpty()
+            tty.setraw(self.writer)
+            fcntl.ioctl(self.writer, termios.TIOCSWINSZ, fcntl.ioctl(stream, termios.TIOCGWINSZ, bytes(8)))
+        else:
+            self._reader, self.writer = os.pipe()
+        threading.Thread(target=self._copy, daemon=True).start()
+
+    def drain(self) -> None:
+        """Wait until what was written so far is copied. The worker's children may go on writing."""
+        for _ in range(20):
+            time.sleep(_POLL_SECONDS / 5)
+            with self._busy:
+                if not select.select([self._reader], [], [], 0)[0]:
+                    return
+
+    def _copy(self) -> None:
+        while select.select([self._reader], [], []):
+            with self._busy:
+                data = os.read(self._reader, 1 << 16)
+                self.tail = (self.tail + data)[-_TAIL_BYTES:]
+                with suppress(OSError):  # Ctrl-C also ends a `tee`, and the worker still has to save
+                    while data:
+                        data = data[os.write(self._stream, data) :]
+
+
+def _end_with_launcher(folder: str) -> None:
+    with suppress(OSError):
+        fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_SH)
+    shutil.rmtree(folder, ignore_errors=True)
+    os.killpg(0, signal.SIGKILL)
+
+
+def _pass_signal(folder: str) -> None:
+    path = os.path.join(folder, SIGNAL_FILE)
+    while not os.path.exists(path):
+        time.sleep(_POLL_SECONDS)
+    with open(path) as file:
+        os.killpg(0, int(file.read()))
+
+
+def write_whole(path: str, text: str) -> None:
+    """Write a file that readers see either whole or not at all."""
+    with open(f"{path}.part", "w") as file:
+        file.write(text)
+    os.rename(f"{path}.part", path)
+
+
+def main(folder: str, *command: str) -> None:
+    """Run the worker, report its end, and wait to be killed."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: None)  # unlike SIG_IGN, the worker does not inherit this
+    errors = _Relay(2)
+    output = errors if os.path.sameopenfile(1, 2) else _Relay(1)  # one relay keeps the order of the lines
+    worker = subprocess.Popen(command, stdout=output.writer, stderr=errors.writer)
+    threading.Thread(target=_end_with_launcher, args=(folder,)).start()
+    threading.Thread(target=_pass_signal, args=(folder,), daemon=True).start()
+    status = worker.wait()
+    errors.drain()
+    output.drain()
+    report = {"rank": os.environ["RANK"], "status": status, "output": errors.tail.decode(errors="replace")}
+    write_whole(os.path.join(folder, f"{os.environ['LOCAL_RANK']}.json"), json.dumps(report))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,187 @@
+"""A launcher from start to end, as the first machine or as one that joins."""
+
+from __future__ import annotations
+
+import os
+import platform
+import secrets
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
+
+from hf_decentral.elastic import lighthouse
+from hf_decentral.errors import DecentralizedError, LaunchError
+from hf_decentral.launch import addresses, commands, devices, rendezvous, settings
+from hf_decentral.launch.admission import Admission
+from hf_decentral.launch.dry_run import format_stock_commands
+from hf_decentral.launch.elastic import CutOff, ElasticSupervisor
+from hf_decentral.launch.messages import Check, Join, Machine, Offer
+from hf_decentral.launch.options import JOIN_SECONDS, Options
+from hf_decentral.launch.output import count, say
+from hf_decentral.launch.probe import ProbeServer
+from hf_decentral.launch.script import describe_program
+from hf_decentral.launch.session import Session
+from hf_decentral.launch.signals import Signals
+from hf_decentral.launch.ssh import RemoteLaunchers, ssh_command
+from hf_decentral.launch.store import host_store, import_torch
+from hf_decentral.launch.supervisor import Supervisor, wait_for
+from hf_decentral.launch.workers import Workers
+from hf_decentral.network import source_address
+
+_SILENCE_SECONDS, _LEAST_SILENCE_SECONDS = 60.0, 3.0
+_FAREWELL_SECONDS = 3.0
+_HEARTBEAT_SECONDS = 1.0
+
+
+def launch(options: Options) -> int:
+    """Run this machine's part of a launch, and return the exit status.
+
+    Raises:
+        DecentralizedError: training cannot start.
+    """
+    if platform.system() != "Linux":
+        raise LaunchError(
+            f"this machine runs {platform.system()}", "the launcher needs Linux", "use WSL2 or a container"
+        )
+    program = describe_program(options, {})
+    endpoints = addresses.parse_endpoints(options.join) if options.join else []
+    for target in options.ssh:
+        ssh_command(options.ssh_command, target, [])
+    addresses.named_address()
+    import_torch()
+    named = settings.find_named(options.settings)
+    if options.dry_run:
+        sys.stdout.write(f"{format_stock_commands(options, named)}\n")
+        return 0
+    gpus, cores = devices.find_gpus(), devices.count_cores()
+    processes = devices.count_processes(options.processes, len(gpus))
+    program = replace(program, settings=named)
+    machine = Machine("", socket.gethostname(), os.getcwd(), "", 0, gpus, cores, processes, program)
+    with Signals() as signals:
+        if not endpoints:
+            return _Launcher(options, machine, signals).lead()
+        again = False
+        while True:
+            try:
+                return _Launcher(options, machine, signals).join(endpoints, again=again)
+            except CutOff:
+                again = True
+                say("Waiting for the first machine. If it has ended, repeat its command there.")
+
+
+class _Launcher:
+    """One attempt to take part in a run."""
+
+    def __init__(self, options: Options, machine: Machine, signals: Signals) -> None:
+        self._options, self._signals = options, signals
+        self._me = replace(machine, id=secrets.token_hex(8))
+        self._resources = ExitStack()
+        self._join_line = ""
+
+    def lead(self) -> int:
+        """Be the first machine."""
+        options = self._options
+        chosen = dict(self._me.program.settings)
+        if options.elastic and options.join_timeout != JOIN_SECONDS:
+            chosen.setdefault("join_timeout", f"{options.join_timeout:.12g}")
+        if options.elastic:
+            lighthouse.require_torchft()
+        with self._resources as resources:
+            listener = addresses.listen(options.address, options.listen_port)
+            port = listener.getsockname()[1]
+            local = options.address or "127.0.0.1"
+            endpoints = [
+                (a, port) for a in ([options.address] if options.address else addresses.own_addresses())
+            ]
+            words = commands.join_words(options, endpoints, chosen)
+            self._invite(words)
+            remotes = RemoteLaunchers(options.ssh_command, options.ssh, words)
+            resources.callback(remotes.close)
+            resources.enter_context(host_store(listener, local))
+            reserved = resources.enter_context(addresses.reserve_port())
+            silence = max(float(chosen.get("comm_timeout", _SILENCE_SECONDS)), _LEAST_SILENCE_SECONDS)
+            terms = (options.total, options.elastic, chosen, options.allow_different)
+            offer = Offer(self._me.id, *terms, reserved.getsockname()[1], silence)
+            session = resources.enter_context(self._connect(local, port))
+            session.log.post(offer)
+            session.duties += [Admission(session, offer, self._me, port), remotes.raise_if_ended]
+            check = rendezvous.await_place(session, offer, options, self._signals)
+            session.duties.remove(remotes.raise_if_ended)
+            return self._train(session, offer, check)
+
+    def join(self, endpoints: list[addresses.Endpoint], *, again: bool) -> int:
+        """Be one of the other machines."""
+        endpoint = rendezvous.reach_first(endpoints, self._options, self._signals, again=again)
+        self._me = replace(self._me, address=addresses.training_address(source_address(endpoint[0])))
+        with self._resources, self._connect(*endpoint) as session:
+            offer = rendezvous.await_offer(session, endpoint, self._signals)
+            session.log.post(Join(self._me.id, self._me, endpoint[0]))
+            if not self._options.attached:
+                where = addresses.format_endpoints([endpoint])
+                say(f"Joining the run of {count(offer.machines, 'machine')} at {where}.")
+            check = rendezvous.await_place(session, offer, self._options, self._signals)
+            return self._train(session, offer, check)
+
+    def _invite(self, words: list[str]) -> None:
+        options = self._options
+        self._join_line = commands.format_command(["hf-decentral", "launch", *words])
+        if options.ssh:
+            say(f"Starting {', '.join(options.ssh)} through ssh.")
+        if missing := options.total - 1 - len(options.ssh):
+            where = "it" if missing == 1 else "each"
+            say(f"Waiting for {count(missing, 'more machine')}. Run this on {where}:")
+            say(f"\n    {self._join_line}\n")
+        if options.elastic and options.total < 3:
+            say("With fewer than 3 machines, training pauses until a lost one returns.")
+
+    @contextmanager
+    def _connect(self, address: str, port: int) -> Iterator[Session]:
+        """Answer probes and follow the log; at the end, tell the others why this machine leaves."""
+        with closing(ProbeServer(self._me.id)) as server:
+            self._me = replace(self._me, probe_port=server.port)
+            session, reason = Session(address, port, self._me.id), "its launcher has ended"
+            try:
+                yield session
+            except DecentralizedError as error:
+                reason = str(error).splitlines()[0].rstrip(".")
+                raise
+            finally:
+                if not self._options.join and not self._signals.impatient:
+                    # The store ends with this launcher, and the others may not have read its last messages.
+                    session.duties.clear()
+                    wait_for(session, lambda: len(session.state.present()) <= 1, _FAREWELL_SECONDS)
+                session.leave(reason)
+
+    def _train(self, session: Session, offer: Offer, check: Check) -> int:
+        options, signals = self._options, self._signals
+        rendezvous.pass_check(session, offer, check, options, signals)
+        me, first = session.state.machines[self._me.id], check.machines[0]
+        if options.join:
+            settings.check_settings(offer.settings)
+        chosen, endpoint = dict(offer.settings), (first.address, offer.training_port)
+        words = commands.run_words(options, chosen)
+        flags = commands.rendezvous_flags(offer.machines, me.rank, endpoint)
+        if offer.elastic:
+            chosen |= commands.elastic_settings(endpoint, me.rank, offer.machines)
+            own = self._resources.enter_context(addresses.reserve_port()).getsockname()[1]
+            flags = commands.rendezvous_flags(1, 0, ("127.0.0.1", own))
+        variables = settings.settings_environment(chosen) | addresses.interface_environment(me.address)
+        variables["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS") or str(me.cores // me.processes or 1)
+        # A scheduler may signal torchrun too, which then kills the workers after this time.
+        variables["PET_SHUTDOWN_TIMEOUT"] = f"{options.save_timeout:.0f}"
+
+        if not options.attached:
+            where = "" if offer.elastic or not options.join else f" The progress is shown on {first}."
+            say(f"Starting {count(me.processes, 'worker')} here.{where}")
+
+        def start() -> Workers:
+            return Workers(self._me.processes, flags, words, variables)
+
+        if not offer.elastic:
+            return Supervisor(session, offer, options, signals).run(start)
+        if not options.join:
+            bind = addresses.format_endpoints([endpoint])
+            self._resources.enter_context(lighthouse.serve(bind, _HEARTBEAT_SECONDS))
+        return ElasticSupervisor(session, offer, options, signals, self._join_line).run(start)

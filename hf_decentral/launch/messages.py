@@ -1,0 +1,203 @@
+"""The messages between launchers, and their JSON form. What does not match the declared types is dropped."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, is_dataclass
+from typing import Any, get_args, get_origin, get_type_hints
+
+from hf_decentral.launch.output import printable
+
+
+@dataclass(frozen=True)
+class Program:
+    """What a machine would run.
+
+    Attributes:
+        script: the script's name, as typed.
+        digest: of the script's content, or the module's name.
+        files: digests of the configuration files that the arguments name.
+        versions: by package.
+        settings: those that the user named on this machine.
+    """
+
+    script: str
+    digest: str
+    arguments: list[str]
+    files: dict[str, str]
+    versions: dict[str, str]
+    settings: dict[str, str]
+
+
+@dataclass(frozen=True)
+class Machine:
+    """One launcher.
+
+    Attributes:
+        id: random; a machine that returns has a new one.
+        address: the one at which gloo and NCCL will listen.
+        probe_port: an arbitrary port, at which it answers the others' probes.
+        gpus: their names; none on a machine that trains on CPUs.
+        rank: torchrun's node rank, or the slot with ``--elastic``; -1 until the first machine gives one.
+    """
+
+    id: str
+    host: str
+    folder: str
+    address: str
+    probe_port: int
+    gpus: list[str]
+    cores: int
+    processes: int
+    program: Program
+    rank: int = -1
+
+    def __str__(self) -> str:
+        return printable(f"{self.host} ({self.address})" if self.address else self.host)
+
+
+@dataclass(frozen=True)
+class Link:
+    """The result of one machine's probe of another.
+
+    Attributes:
+        problem: why it failed; empty if it did not.
+        seen_as: the prober's address, as the target saw it.
+        bits_per_second: the slower direction's; 0 if it was not measured.
+    """
+
+    problem: str = ""
+    seen_as: str = ""
+    round_trip_seconds: float = 0.0
+    bits_per_second: float = 0.0
+
+
+@dataclass(frozen=True)
+class Offer:
+    """The first machine's terms of the run.
+
+    Attributes:
+        settings: those that the user has named there, for all workers.
+        allowed: what may differ between machines.
+        training_port: that of torchrun's store, or of the lighthouse.
+        silence_seconds: after which a machine counts as lost.
+    """
+
+    sender: str
+    machines: int
+    elastic: bool
+    settings: dict[str, str]
+    allowed: list[str]
+    training_port: int
+    silence_seconds: float
+
+
+@dataclass(frozen=True)
+class Join:
+    """A machine asks for a place. It has reached the first machine at the address ``dialed``."""
+
+    sender: str
+    machine: Machine
+    dialed: str
+
+
+@dataclass(frozen=True)
+class Full:
+    """The run has no place for ``machine``."""
+
+    sender: str
+    machine: str
+
+
+@dataclass(frozen=True)
+class Check:
+    """These machines are the run, by rank. Those in ``new`` and all others now probe each other."""
+
+    sender: str
+    id: str
+    machines: list[Machine]
+    new: list[str]
+
+
+@dataclass(frozen=True)
+class Links:
+    """A machine's probes for a check, by target."""
+
+    sender: str
+    check: str
+    links: dict[str, Link]
+
+
+@dataclass(frozen=True)
+class Stop:
+    """A launcher has received a signal; ``at_once`` after a second Ctrl-C."""
+
+    sender: str
+    signal: int
+    at_once: bool
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A worker has failed: how it ended, and its last output."""
+
+    sender: str
+    ending: str
+    output: str
+
+
+@dataclass(frozen=True)
+class Done:
+    """All workers of a machine have ended, and none has failed."""
+
+    sender: str
+
+
+@dataclass(frozen=True)
+class Left:
+    """A launcher exits."""
+
+    sender: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class Lost:
+    """The first machine no longer hears from ``machine``."""
+
+    sender: str
+    machine: str
+    reason: str
+
+
+Message = Offer | Join | Full | Check | Links | Stop | Failure | Done | Left | Lost
+_KINDS = {kind.__name__: kind for kind in get_args(Message)}
+
+
+def encode(message: Message) -> str:
+    """Return a message as one line of JSON."""
+    return json.dumps({type(message).__name__: asdict(message)}) + "\n"
+
+
+def decode(line: bytes) -> Message | None:
+    """Return the message in a line, or None if it holds none."""
+    try:
+        ((name, content),) = json.loads(line).items()
+        message: Message = _convert(content, _KINDS[name])
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+        return None
+    return message
+
+
+def _convert(value: Any, kind: Any) -> Any:
+    """Return a JSON value as the declared type, or raise TypeError or KeyError."""
+    container = get_origin(kind)
+    if type(value) is not (dict if is_dataclass(kind) else container or kind):
+        raise TypeError(f"expected {kind}")
+    if container is list:
+        return [_convert(item, get_args(kind)[0]) for item in value]
+    if container is dict:
+        return {key: _convert(item, get_args(kind)[1]) for key, item in value.items()}
+    if isinstance(value, dict):
+        return kind(**{name: _convert(value[name], inner) for name, inner in get_type_hints(kind).items()})
+    return value

@@ -1,0 +1,108 @@
+"""What the user has asked for, checked before anything is started."""
+
+from __future__ import annotations
+
+import ipaddress
+import math
+from dataclasses import dataclass, field
+
+from hf_decentral.errors import SettingsError, out_of_range, unknown_name
+from hf_decentral.launch.addresses import PORT
+
+COMPARED = ("versions", "script", "arguments")
+MOST_MACHINES = 256
+JOIN_SECONDS, SAVE_SECONDS, RESTARTS = 1800.0, 600.0, 3
+
+
+@dataclass(frozen=True)
+class Options:
+    """The flags of ``hf-decentral launch``; its help explains each.
+
+    Attributes:
+        command: the script and its arguments.
+        settings: those given as flags, by name.
+        attached: whether the first machine has started this launcher through ssh.
+    """
+
+    command: list[str]
+    module: bool = False
+    machines: int | None = None
+    join: str = ""
+    ssh: list[str] = field(default_factory=list)
+    ssh_command: str = "ssh"
+    address: str = ""
+    port: int | None = None
+    processes: int | None = None
+    settings: dict[str, str] = field(default_factory=dict)
+    allow_different: list[str] = field(default_factory=list)
+    elastic: bool = False
+    max_restarts: int = RESTARTS
+    join_timeout: float = JOIN_SECONDS
+    save_timeout: float = SAVE_SECONDS
+    dry_run: bool = False
+    attached: bool = False
+
+    def __post_init__(self) -> None:
+        self._check_role()
+        if self.address and not _is_address(self.address):
+            raise out_of_range(
+                "--address", self.address, "an IP address of this machine", "`ip addr` lists them"
+            )
+        for name, (least, most) in _RANGES.items():
+            value = getattr(self, name)
+            if value is not None and not least <= value <= most:
+                expected = f"{least} or more" if most == math.inf else f"{least} to {most}"
+                raise out_of_range(_flag(name), value, expected, "give another number")
+        if self.total <= len(self.ssh):
+            expected = f"at least {len(self.ssh) + 1}: this machine and those of --ssh"
+            raise out_of_range("--machines", self.machines, expected, "leave it out")
+        for name in self.allow_different:
+            if name not in COMPARED:
+                raise unknown_name("value of --allow-different", name, COMPARED)
+
+    @property
+    def total(self) -> int:
+        """The number of machines of a run that this machine starts."""
+        return self.machines or len(self.ssh) + 1
+
+    @property
+    def listen_port(self) -> int:
+        """The first machine's port; 0 takes a free one."""
+        return PORT if self.port is None else self.port
+
+    def _check_role(self) -> None:
+        if not self.join and self.machines is None and not self.ssh:
+            raise SettingsError(
+                "neither --machines nor --join was given before the script's name",
+                "the first machine says how many there are, and the others join it",
+                "start with `hf-decentral launch --machines 2 SCRIPT`, which prints the line for the others",
+            )
+        first_only = ("machines", "ssh", "address", "port", "allow_different", "elastic", "dry_run")
+        given = [name for name in first_only if getattr(self, name)]
+        if self.join and given:
+            raise SettingsError(
+                f"{_flag(given[0])} was given with --join",
+                "it is a flag of the first machine, and holds for the whole run",
+                "give it there, with --machines",
+            )
+
+
+_RANGES = {
+    "machines": (1, MOST_MACHINES),
+    "port": (0, 65535),
+    "processes": (1, math.inf),
+    "max_restarts": (0, math.inf),
+    "join_timeout": (1, math.inf),
+    "save_timeout": (0, 86_400),
+}
+
+
+def _is_address(text: str) -> bool:
+    try:
+        return not ipaddress.ip_address(text).is_unspecified
+    except ValueError:
+        return False
+
+
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"

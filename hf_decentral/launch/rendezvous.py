@@ -1,0 +1,130 @@
+"""From the first connection to a checked place in the run."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sequence
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.launch.addresses import REFUSED, Endpoint, find_endpoint, format_endpoints
+from hf_decentral.launch.checks import LOWER_MTU, find_problems, format_machines
+from hf_decentral.launch.messages import Check, Offer
+from hf_decentral.launch.options import Options
+from hf_decentral.launch.output import count, say
+from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, Session
+from hf_decentral.launch.signals import Signals
+
+_UNREACHABLE_SECONDS = 6.0
+_CHECK_SECONDS = 20.0
+# The log of the store is the first thing that needs full packets.
+_CURE_FOR_SILENCE = f"look at its output. If it was running, large packets may be lost: {LOWER_MTU}"
+
+
+def reach_first(
+    endpoints: Sequence[Endpoint], options: Options, signals: Signals, *, again: bool
+) -> Endpoint:
+    """Return the endpoint at which the first machine listens, and wait for it if it has not started.
+
+    Args:
+        again: whether it was reached before, so that no answer means an outage rather than a firewall.
+    """
+    began, told = time.monotonic(), again
+    while True:
+        endpoint, problems = find_endpoint(endpoints)
+        if endpoint is not None:
+            return endpoint
+        waited = time.monotonic() - began
+        may_come = again or (REFUSED in problems and not options.attached)
+        if waited > (options.join_timeout if may_come else _UNREACHABLE_SECONDS):
+            tried = [f"{format_endpoints([e])} ({why})" for e, why in zip(endpoints, problems, strict=True)]
+            raise LaunchError(
+                f"the first machine cannot be reached at {', '.join(tried)}",
+                "expected a launcher there that was started with --machines",
+                f"check the address, and allow TCP port {endpoints[0][1]} in its firewall; machines on "
+                "different networks need a VPN",
+            )
+        if may_come and not told:
+            told = True
+            say(
+                f"Waiting for the first machine: nothing listens at {format_endpoints(endpoints)} yet, or "
+                "its firewall rejects that port."
+            )
+        time.sleep(0.5)
+        signals.exit_if_received()
+
+
+def await_offer(session: Session, endpoint: Endpoint, signals: Signals) -> Offer:
+    """Return the terms of the run."""
+    deadline = time.monotonic() + SILENT_BEFORE_TRAINING
+    while session.state.offer is None:
+        session.poll()
+        signals.exit_if_received()
+        if session.state.offer is None and (session.log.broken or time.monotonic() > deadline):
+            raise LaunchError(
+                f"the program at {format_endpoints([endpoint])} offers no run",
+                "expected `hf-decentral launch --machines N` of the same version",
+                "check the address and the port, and compare `hf-decentral --version` on both machines",
+            )
+    return session.state.offer
+
+
+def await_place(session: Session, offer: Offer, options: Options, signals: Signals) -> Check:
+    """Wait until all machines have joined, and return the check in which this one is new."""
+    state = session.state
+    deadline = time.monotonic() + (options.join_timeout if offer.sender == session.me else math.inf)
+    while not (checks := [check for check in state.checks if session.me in check.new]):
+        _raise_if_cut_off(session, offer)
+        if session.me in state.refused:
+            raise LaunchError(
+                f"the run has no place for this machine: it has its {count(offer.machines, 'machine')}, or "
+                "has ended",
+                "a machine joins before training, or takes a lost one's place in a run with --elastic",
+                "start the run again with a larger --machines, or start another run with another --port",
+            )
+        if time.monotonic() > deadline:
+            raise LaunchError(
+                f"only {len(state.joins) + 1} of {offer.machines} machines were there after "
+                f"{options.join_timeout:g} s",
+                "expected the printed line to be run on each of the others",
+                "if it was, allow its port in this machine's firewall; --join-timeout waits longer",
+            )
+        session.poll()
+        signals.exit_if_received()
+    return checks[0]
+
+
+def pass_check(session: Session, offer: Offer, check: Check, options: Options, signals: Signals) -> None:
+    """Wait for the probes, show the table, and raise what keeps this machine from training."""
+    state, deadline = session.state, time.monotonic() + _CHECK_SECONDS
+    while silent := [m for m in check.machines if m.id not in state.links.get(check.id, {})]:
+        _raise_if_cut_off(session, offer)
+        gone = [machine for machine in silent if machine.id in state.gone]
+        if gone == silent and session.me in check.new and len(check.new) == 1:
+            break  # a returning machine needs only those that are still there
+        if time.monotonic() > deadline or (gone and len(check.new) > 1):
+            machine = (gone or silent)[0]
+            raise LaunchError(
+                f"machine {machine} did not finish the check: {state.gone.get(machine.id, 'it is silent')}",
+                "every machine probes its links to the others before training",
+                _CURE_FOR_SILENCE,
+            )
+        session.poll()
+        signals.exit_if_received()
+    links = state.links[check.id]
+    if not options.attached:
+        say(format_machines(check, links))
+    if problems := find_problems(offer, check, links):
+        for problem in problems[:-1]:
+            say(f"{type(problem).__name__}: {problem}")
+        raise problems[-1]
+
+
+def _raise_if_cut_off(session: Session, offer: Offer) -> None:
+    reason = session.state.gone.get(offer.sender) or session.lost_contact(SILENT_BEFORE_TRAINING)
+    if reason:
+        raise LaunchError(
+            f"the first machine was lost before training: {reason}",
+            "it runs until the end of the run",
+            _CURE_FOR_SILENCE,
+        )

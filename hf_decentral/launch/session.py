@@ -1,0 +1,116 @@
+"""One launcher's view of the run, which follows from the shared log."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from hf_decentral.launch import messages
+from hf_decentral.launch.messages import Check, Failure, Join, Link, Machine, Message, Offer, Stop
+from hf_decentral.launch.output import printable
+from hf_decentral.launch.probe import probe_links
+from hf_decentral.launch.store import SharedLog
+
+POLL_SECONDS = 0.05
+SILENT_BEFORE_TRAINING = 10.0
+"""Seconds after which a launcher counts as lost while no training loads the links."""
+
+
+@dataclass
+class RunState:
+    """What the messages so far say. Machines are named by their ids.
+
+    Attributes:
+        joins: the machines that wait for a place.
+        machines: all that ever had a place.
+        links: by check, prober and target.
+        gone: why each machine has left or was lost.
+    """
+
+    offer: Offer | None = None
+    joins: dict[str, Join] = field(default_factory=dict)
+    refused: set[str] = field(default_factory=set)
+    machines: dict[str, Machine] = field(default_factory=dict)
+    checks: list[Check] = field(default_factory=list)
+    links: dict[str, dict[str, dict[str, Link]]] = field(default_factory=dict)
+    stops: list[Stop] = field(default_factory=list)
+    failures: list[Failure] = field(default_factory=list)
+    done: set[str] = field(default_factory=set)
+    gone: dict[str, str] = field(default_factory=dict)
+
+    def present(self) -> list[Machine]:
+        """Return the machines that have a place and are still there."""
+        return [machine for machine in self.machines.values() if machine.id not in self.gone]
+
+    def apply(self, message: Message) -> None:
+        """Take a message into account."""
+        match message:
+            case Offer():
+                self.offer = self.offer or message
+            case Join():
+                self.joins[message.sender] = message
+            case messages.Full():
+                self.joins.pop(message.machine, None)
+                self.refused.add(message.machine)
+            case Check():
+                self.checks.append(message)
+                self.machines |= {machine.id: machine for machine in message.machines}
+                self.joins = {
+                    sender: join for sender, join in self.joins.items() if sender not in message.new
+                }
+            case messages.Links():
+                self.links.setdefault(message.check, {})[message.sender] = message.links
+            case Stop() if message.sender in self.machines:
+                self.stops.append(message)
+            case Failure() if message.sender in self.machines:
+                self.failures.append(message)
+            case messages.Done():
+                self.done.add(message.sender)
+            case messages.Left() | messages.Lost():
+                machine = message.machine if isinstance(message, messages.Lost) else message.sender
+                self.joins.pop(machine, None)
+                self.gone.setdefault(machine, printable(message.reason))
+
+
+class Session:
+    """A launcher's part in a run, from its connection to the store until it leaves.
+
+    Attributes:
+        duties: called after each poll. The first machine admits the others in one.
+    """
+
+    def __init__(self, address: str, port: int, me: str) -> None:
+        self.me = me
+        self.state = RunState()
+        self.log = SharedLog(address, port, me)
+        self.duties: list[Callable[[], None]] = []
+
+    def poll(self) -> None:
+        """Wait a moment, and take the new messages into account."""
+        time.sleep(POLL_SECONDS)
+        for message in self.log.receive():
+            self.state.apply(message)
+            if isinstance(message, Check) and self.me in (machine.id for machine in message.machines):
+                threading.Thread(target=self._probe, args=(message,), daemon=True).start()
+        for duty in self.duties:
+            duty()
+
+    def lost_contact(self, limit: float) -> str:
+        """Return why this machine is cut off from the first one, or nothing if it is not."""
+        if self.log.broken:
+            return "its launcher has ended"
+        if self.log.store_silence() > limit:
+            return f"it has not answered for {limit:g} s"
+        return "it has given up on this machine" if self.me in self.state.gone else ""
+
+    def leave(self, reason: str) -> None:
+        """Tell the others, and disconnect."""
+        self.log.post(messages.Left(self.me, reason))
+        self.log.close()
+
+    def _probe(self, check: Check) -> None:
+        targets = [m for m in check.machines if m.id != self.me and {m.id, self.me}.intersection(check.new)]
+        links = probe_links(targets, rates=self.me == check.sender)
+        self.log.post(messages.Links(self.me, check.id, links))

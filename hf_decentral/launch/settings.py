@@ -1,0 +1,65 @@
+"""The settings that the user has named, on their way to the workers.
+
+``hf_decentral.plugin`` knows the settings and imports Accelerate, so it is loaded only if one is named.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+
+from hf_decentral.errors import SettingsError
+
+FILES = ("cluster", "write_cluster")
+"""Settings that are paths. No machine takes these from another."""
+
+_PREFIX = "DECENTRAL_"
+_ELASTIC = ("lighthouse", "slot", "slots")
+# Only a worker knows what the script's arguments and code name, so it applies this default itself.
+_DEFAULT = {f"{_PREFIX}DEFAULT_AVERAGING": "int4"}
+
+
+def parse_assignments(assignments: Sequence[str]) -> dict[str, str]:
+    """Return the ``NAME=VALUE`` words of ``--set`` by name."""
+    settings = {}
+    for assignment in assignments:
+        name, _, value = assignment.partition("=")
+        if not name or not value:
+            raise SettingsError(
+                f"--set {assignment!r} was given", "expected NAME=VALUE", "write --set accum=8"
+            )
+        settings[name.replace("-", "_")] = value
+    return settings
+
+
+def find_named(flags: Mapping[str, str]) -> dict[str, str]:
+    """Return the checked settings of the launcher's flags, the environment and ``DECENTRAL_CONFIG``."""
+    named = {}
+    if any(name.startswith(_PREFIX) for name in os.environ):
+        from hf_decentral.plugin import settings
+
+        for name, (value, _) in settings.named().items():
+            named[name] = ",".join(map(str, value)) if isinstance(value, list) else str(value)
+    named |= flags
+    check_settings(named)
+    return named
+
+
+def check_settings(settings: Mapping[str, str]) -> None:
+    """Raise a SettingsError for an unknown name or an unusable value."""
+    if given := [name for name in _ELASTIC if name in settings]:
+        raise SettingsError(
+            f"{given[0]}={settings[given[0]]!r} was given to the launcher",
+            "it starts the lighthouse and gives out the slots itself",
+            "remove that setting, and give --elastic on the first machine",
+        )
+    if values := {name: value for name, value in settings.items() if name != "optim"}:
+        from hf_decentral.plugin.settings import check_values
+
+        check_values(values)
+
+
+def settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that carry the settings to the workers. ``optim`` is a flag instead."""
+    variables = {f"{_PREFIX}{name.upper()}": value for name, value in settings.items() if name != "optim"}
+    return variables if settings.keys() & {"topology", "algorithm"} else _DEFAULT | variables

@@ -1,0 +1,47 @@
+"""The signals that a launcher has received."""
+
+from __future__ import annotations
+
+import signal
+import time
+from typing import Any
+
+_DUPLICATE_SECONDS = 0.25  # a terminal and a wrapper process may both deliver one Ctrl-C
+
+
+class Signals:
+    """Records SIGINT, SIGTERM and SIGHUP inside a ``with`` block.
+
+    Attributes:
+        received: the signal for the workers, or 0. SIGHUP counts as SIGTERM, on which they save.
+        impatient: whether a Ctrl-C has followed the first signal.
+    """
+
+    def __init__(self) -> None:
+        self.received = 0
+        self.impatient = False
+        self._since = 0.0
+        self._previous: dict[int, Any] = {}
+
+    def __enter__(self) -> Signals:
+        numbers = [signal.SIGINT, signal.SIGTERM]
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under nohup
+            numbers.append(signal.SIGHUP)
+        self._previous = {number: signal.signal(number, self._record) for number in numbers}
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        for number, handler in self._previous.items():
+            signal.signal(number, handler)
+
+    def _record(self, number: int, frame: object) -> None:
+        if not self.received:
+            self.received = int(signal.SIGTERM if number == signal.SIGHUP else number)
+            self._since = time.monotonic()
+        elif number == signal.SIGINT and time.monotonic() - self._since > _DUPLICATE_SECONDS:
+            self.impatient = True
+
+    def exit_if_received(self) -> None:
+        """Exit as a shell expects after a signal. For the time in which there is nothing to save."""
+        if self.received:
+            raise SystemExit(128 + self.received)

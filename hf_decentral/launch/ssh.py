@@ -1,0 +1,103 @@
+"""Start the launchers of other machines through the user's ssh."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from hf_decentral.errors import LaunchError, SettingsError
+from hf_decentral.launch.output import printable, say
+from hf_decentral.launch.workers import start_child
+
+_TARGET = re.compile(r"(?P<host>[^\s:\[-][^\s:\[]*|([^\s:\[-][^\s:\[]*@)?\[[^\s\]]+\])(:(?P<folder>.+))?")
+_SSH_FAILED = 255
+# No prompt can be answered, and a machine that vanishes must not keep its ssh for hours.
+_OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=15", "ServerAliveCountMax=8")
+
+
+def ssh_command(ssh: str, target: str, words: Sequence[str]) -> list[str]:
+    """Return the command that runs ``hf-decentral launch WORDS`` on ``[USER@]HOST[:FOLDER]``.
+
+    The folder defaults to this one. Python is the one at this path, or else that of ``hf-decentral`` on PATH.
+    """
+    parts = _TARGET.fullmatch(target)
+    if parts is None:
+        raise SettingsError(
+            f"--ssh names {target!r}",
+            "expected [USER@]HOST[:FOLDER], separated by commas",
+            "write --ssh gpu1,gpu2",
+        )
+    client = []
+    with suppress(ValueError):
+        client = shlex.split(ssh)
+    if not client or shutil.which(client[0]) is None:
+        raise LaunchError(
+            f"the command {ssh!r} was not found",
+            "--ssh needs OpenSSH's client",
+            "install it, or name it with --ssh-command",
+        )
+    folder = (parts["folder"] or os.getcwd()).removeprefix("~/")  # ssh starts in the home folder
+    python = shlex.quote(sys.executable)
+    script = (
+        f"cd -- {shlex.quote(folder)} || exit 2; "
+        f'if [ -x {python} ]; then exec {python} -m hf_decentral.cli "$@"; fi; exec hf-decentral "$@"'
+    )
+    remote = shlex.join(["exec", "sh", "-c", script, "sh", "launch", "--attached", *words])
+    options = [word for option in _OPTIONS for word in ("-o", option)]
+    return [*client, "-T", *options, "--", re.sub(r"[\[\]]", "", parts["host"]), remote]
+
+
+class RemoteLaunchers:
+    """The ssh clients of a run, with their output shown line by line.
+
+    The launchers behind them end when this machine's store does, so a killed client leaves nothing running.
+    """
+
+    def __init__(self, ssh: str, targets: Sequence[str], words: Sequence[str]) -> None:
+        commands = [ssh_command(ssh, target, words) for target in targets]
+        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        self._clients = [(t, start_child(c, **streams)) for t, c in zip(targets, commands, strict=True)]
+        self._threads = [threading.Thread(target=_show, args=pair, daemon=True) for pair in self._clients]
+        for thread in self._threads:
+            thread.start()
+
+    def raise_if_ended(self) -> None:
+        """Raise a LaunchError if a launcher has ended. For the time before training."""
+        for (target, client), thread in zip(self._clients, self._threads, strict=True):
+            if client.poll() is None:
+                continue
+            thread.join(1.0)
+            if client.returncode == _SSH_FAILED:
+                raise LaunchError(
+                    f"ssh could not run a command on {target!r}; its message is above",
+                    "expected a login without a prompt: a key, and a known host",
+                    "log in by hand once, and install your key there with ssh-copy-id",
+                )
+            raise LaunchError(
+                f"the launcher on {target!r} exited with status {client.returncode}; its message is above",
+                f"expected the script in the same folder, and hf-decentral in {sys.executable} or on PATH",
+                "install and copy them there; --ssh HOST:FOLDER names another folder",
+            )
+
+    def close(self) -> None:
+        """Give the launchers a moment for their last output, and end the clients."""
+        deadline = time.monotonic() + 3.0
+        for (_, client), thread in zip(self._clients, self._threads, strict=True):
+            thread.join(max(0.0, deadline - time.monotonic()))
+            client.kill()
+            client.wait()
+
+
+def _show(target: str, client: subprocess.Popen[bytes]) -> None:
+    host = target.rpartition("@")[2] if "[" in target else target.partition(":")[0].rpartition("@")[2]
+    for line in client.stdout or ():
+        text = line.decode(errors="replace").rstrip().rpartition("\r")[2]
+        say(printable(f"[{host}] {text}"))

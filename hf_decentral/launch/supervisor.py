@@ -1,0 +1,152 @@
+"""Watch the workers of a run that needs all its machines, and end them together."""
+
+from __future__ import annotations
+
+import math
+import re
+import signal
+import time
+from collections.abc import Callable
+from textwrap import indent
+
+from hf_decentral.launch.messages import Done, Failure, Offer, Stop
+from hf_decentral.launch.options import Options
+from hf_decentral.launch.output import printable, say
+from hf_decentral.launch.session import Session
+from hf_decentral.launch.signals import Signals
+from hf_decentral.launch.workers import Exit, Workers
+
+FAILED = 1
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+_CAUSE_SECONDS = 3.0  # a worker that raises closes its connections some time before it exits
+_TERMINATE_SECONDS = 2.0
+# What a worker prints when another one has failed: gloo, NCCL, the store, and this package.
+_CONSEQUENCE = re.compile(
+    r"gloo/transport.*(Connection|Read error|Broken pipe)|Connection closed by peer|ncclRemoteError|"
+    r"remote process exited|DistNetworkError|PeerLost(?!.*No checkpoint)|"
+    r"the same as worker|The error of worker"
+)
+
+
+def find_cause(failures: list[Failure]) -> Failure | None:
+    """Return the first failure that does not merely follow from another."""
+    return next((failure for failure in failures if not _CONSEQUENCE.search(failure.output)), None)
+
+
+def describe_failure(session: Session, failure: Failure) -> str:
+    """Return which worker failed where, and its last output."""
+    where = session.state.machines[failure.sender]
+    output = indent(f":\n{failure.output}", "    ").lstrip() if failure.output else "."
+    return printable(f"On {where}, {failure.ending}{output}")
+
+
+def wait_for(session: Session, condition: Callable[[], object], seconds: float) -> None:
+    """Poll until the condition holds or the time is over."""
+    deadline = time.monotonic() + seconds
+    while not condition() and time.monotonic() < deadline:
+        session.poll()
+
+
+def saved_on(end: Exit) -> int:
+    """Return the signal on which a worker has saved and exited, as its status says; or 0."""
+    return end.status - 128 if end.status - 128 in STOP_SIGNALS else 0
+
+
+class Supervisor:
+    """Runs this machine's workers until all machines are done, a signal stops them, or one fails."""
+
+    def __init__(self, session: Session, offer: Offer, options: Options, signals: Signals) -> None:
+        self._session, self._offer, self._options, self._signals = session, offer, options, signals
+        self._state = session.state
+        self._own: list[Failure] = []
+        self._stop: Stop | None = None
+        self._deadline = math.inf
+        self._seen = 0
+        self._done = False
+
+    def run(self, start: Callable[[], Workers]) -> int:
+        """Return the launcher's exit status."""
+        workers = start()
+        try:
+            status, verdict = self._watch(workers)
+        finally:
+            workers.kill()
+        if verdict and not (self._options.attached and not self._session.log.broken):
+            say(verdict)
+        return status
+
+    def _watch(self, workers: Workers) -> tuple[int, str]:
+        state = self._state
+        while True:
+            self._session.poll()
+            self._follow_signals(workers)
+            self._report(workers)
+            stop = self._stop
+            if stop and state.done >= state.machines.keys():
+                return 128 + stop.signal, f"The run was stopped by {signal.Signals(stop.signal).name}."
+            if state.done >= state.machines.keys():
+                return 0, "The run has finished on all machines."
+            if self._signals.impatient:
+                self._session.log.post(Stop(self._session.me, int(signal.SIGINT), True))
+            if self._signals.impatient or any(other.at_once for other in state.stops):
+                return 128 + signal.SIGINT, "Stopped at once by a second Ctrl-C. Earlier checkpoints remain."
+            if time.monotonic() > self._deadline:
+                seconds = self._options.save_timeout
+                return FAILED, f"The workers were killed {seconds:g} s after the signal; see --save-timeout."
+            if state.failures or self._own or self._describe_loss():
+                return FAILED, self._fail(workers)
+
+    def _follow_signals(self, workers: Workers) -> None:
+        if self._stop:
+            return
+        # A scheduler may signal the workers themselves.
+        number = self._signals.received or max(map(saved_on, workers.poll()), default=0)
+        stops = [stop for stop in self._state.stops if stop.signal in STOP_SIGNALS]
+        if number and not stops:
+            stops = [Stop(self._session.me, number, False)]
+            self._session.log.post(stops[0])
+        if stops:
+            self._stop, self._deadline = stops[0], time.monotonic() + self._options.save_timeout
+            workers.signal(self._stop.signal)
+            name, where = signal.Signals(self._stop.signal).name, self._state.machines[self._stop.sender]
+            if not self._options.attached:
+                say(f"\n{name} on {where}: waiting for the workers to save. A second Ctrl-C kills them.")
+
+    def _report(self, workers: Workers) -> None:
+        ended, exits = workers.have_ended(), workers.poll()
+        for end in exits[self._seen :]:
+            failure = Failure(self._session.me, end.describe(), end.excerpt())
+            by_signal = saved_on(end) or -end.status in STOP_SIGNALS or not find_cause([failure])
+            if end.status and not (self._stop and by_signal):
+                self._own.append(failure)
+                self._session.log.post(failure)
+        self._seen = len(exits)
+        if ended and not self._own and not self._done:
+            self._done = True
+            self._session.log.post(Done(self._session.me))
+
+    def _describe_loss(self) -> str:
+        state, session = self._state, self._session
+        lost = {key: why for key, why in state.gone.items() if key in state.machines and key != session.me}
+        if reason := session.lost_contact(self._offer.silence_seconds):
+            lost = {self._offer.sender: reason}
+        else:
+            lost = {key: why for key, why in lost.items() if key not in state.done}
+        return next((f"Machine {state.machines[key]} was lost: {why}." for key, why in lost.items()), "")
+
+    def _fail(self, workers: Workers) -> str:
+        """End the workers, and return the cause as far as it is known by then."""
+        state, session = self._state, self._session
+
+        def cause_is_known() -> bool:
+            self._report(workers)
+            return bool(find_cause(state.failures) or self._describe_loss() or self._signals.impatient)
+
+        wait_for(session, cause_is_known, _CAUSE_SECONDS)
+        failures = state.failures or self._own
+        cause, loss = find_cause(failures), self._describe_loss()
+        # A launcher that was killed takes its workers along, long before its silence reaches the limit.
+        verdict = describe_failure(session, cause or failures[0]) if cause or not loss else loss
+        workers.signal(signal.SIGTERM)
+        wait_for(session, workers.have_ended, _TERMINATE_SECONDS)
+        return f"\nThe run has failed. {verdict}"

@@ -1,0 +1,81 @@
+"""``--elastic``, with machines that are really killed and return."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.launch.rig import Machines, needs_namespaces
+from tests.launch.test_machines import EXAMPLE
+
+pytestmark = [needs_namespaces, pytest.mark.processes]
+
+SLOT = """
+import os, signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
+print("slot", os.environ["DECENTRAL_SLOT"], "of", os.environ["DECENTRAL_SLOTS"], "runs")
+while not os.path.exists("finish"):
+    if os.path.exists("fail"):
+        sys.exit("out of cheese")
+    time.sleep(0.02)
+os._exit(0)
+"""
+# The example, slowed down until the test has seen enough.
+PACED = """
+import os, runpy, time
+from torch.optim.optimizer import register_optimizer_step_post_hook
+register_optimizer_step_post_hook(lambda *_: None if os.path.exists("hurry") else time.sleep(1))
+runpy.run_path("train.py", run_name="__main__")
+"""
+
+
+def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp_path):
+    with Machines(tmp_path, 3) as machines:
+        machines.write("train.py", EXAMPLE.read_text())
+        machines.write("paced.py", PACED)
+        flags = "--max_steps 50 --per_device_train_batch_size 2 --logging_steps 1 --disable_tqdm true"
+        first, victim, last = machines.launch_all(f"--elastic --set comm_timeout=20 paced.py {flags}")
+        victim.expect("'loss'")
+        machines.kill(1)
+        first.expect("lost slot 1")
+        first.expect("To bring it back")
+        returned = machines.launch(1, first.join_line())
+        returned.expect("slot 1 joined with the state of slot")
+        machines.write("hurry", "")
+        assert [launcher.end() for launcher in (first, returned, last)] == [0, 0, 0], first.output
+        machines.wait_until_empty()
+    assert "in int4" in first.output and first.output.count("{'loss'") == 50
+    assert (machines.folders[0] / "runs/first/model.safetensors").exists()
+
+
+def test_restarts_a_vanished_machine_and_the_return_of_the_first(tmp_path):
+    with Machines(tmp_path, 3) as machines:
+        machines.write("slot.py", SLOT)
+        line = "--elastic --max-restarts 1 slot.py"
+        first, middle, last = machines.launch_all(line)
+        middle.expect("slot 1 of 3 runs")
+        last.expect("slot 2 of 3 runs")
+
+        (machines.folders[1] / "fail").touch()
+        assert middle.end() == 1 and middle.output.count("Restarting") == 1
+        first.expect(r"On beta .* exited with status 1:\n.*\n    out of cheese", times=2)
+        (machines.folders[1] / "fail").unlink()
+
+        # Slot 1 is free, and nobody has noticed that slot 2 is. Its machine gets its own again.
+        machines.power_off(2)
+        machines.firewall(2)
+        last = machines.launch(2, first.join_line())
+        last.expect("slot 2 of 3 runs")
+
+        machines.kill(0)
+        last.expect("Waiting for the first machine")
+        first = machines.launch(0, f"--machines 3 {line}")
+        middle = machines.launch(1, first.join_line())
+        last.expect("slot 2 of 3 runs", times=2)
+
+        middle.expect("slot 1 of 3 runs")
+        middle.process.terminate()
+        assert middle.end() == 143
+        first.expect("beta .* is gone")
+        machines.write("finish", "")
+        assert (first.end(), last.end()) == (0, 0)
+        machines.wait_until_empty()

@@ -1,0 +1,217 @@
+"""Real launches on machines that are network namespaces."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.launch.rig import Machines, needs_namespaces, wait_until
+
+pytestmark = [needs_namespaces, pytest.mark.processes]
+EXAMPLE = Path(__file__).parents[2] / "scripts/examples/train.py"
+
+# These scripts import no library and leave by os._exit, so that hf_decentral.run imports none either.
+RECORDS = """
+import json, os, sys
+with open(f"worker{os.environ['RANK']}.json", "w") as file:
+    json.dump({"arguments": sys.argv[1:], **os.environ}, file)
+os._exit(0)
+"""
+WAITS = """
+import os, signal, sys, time
+rank, signals = os.environ["RANK"], []
+for number in (signal.SIGINT, signal.SIGTERM):
+    signal.signal(number, lambda number, _: signals.append(number))
+print("worker", rank, "is ready")
+while not (signals and os.path.exists("may-save")):
+    if os.path.exists(f"fail{rank}"):
+        raise ValueError("[bold]row 7\\x07 is broken")
+    time.sleep(0.02)
+with open(f"saved{rank}", "w") as file:
+    file.write(repr(signals))
+os._exit(128 + signals[0])
+"""
+
+
+@pytest.fixture
+def two(tmp_path):
+    with Machines(tmp_path) as machines:
+        machines.write("records.py", RECORDS)
+        machines.write("waits.py", WAITS)
+        yield machines
+        machines.wait_until_empty()
+
+
+def start_waiting(machines, flags=""):
+    launchers = machines.launch_all(f"{flags} waits.py")
+    for launcher in launchers:
+        launcher.expect("is ready")
+    return launchers
+
+
+def test_a_stock_trainer_script_trains_stops_and_resumes_on_two_disks(two):
+    two.write("train.py", EXAMPLE.read_text())
+    line = (
+        "train.py --output_dir runs/first --logging_steps 1 --save_steps 1000 --disable_tqdm true --max_steps"
+    )
+    first, other = two.launch_all(f"{line} 1000")
+    first.expect("'loss'")
+    other.process.send_signal(signal.SIGINT)
+    assert (first.end(), other.end()) == (130, 130), first.output
+    assert "2 workers on 2 hosts" in first.output and "int4" in first.output
+    (name,) = {path.name for folder in two.folders for path in folder.glob("runs/first/checkpoint-*")}
+    saved = int(name.removeprefix("checkpoint-"))
+
+    first, other = two.launch_all(f"{line} {saved + 3}")
+    assert (first.end(), other.end()) == (0, 0), first.output
+    assert first.output.count("{'loss'") == 3
+    assert (two.folders[0] / "runs/first/model.safetensors").exists()
+
+
+def test_unequal_machines_get_ranks_interfaces_settings_and_untouched_arguments(tmp_path):
+    arguments = ["--log", "a b", "--", "$HOME $$ ${local_rank}", "it's", "", "--machines", "7", "-m", "é\n;"]
+    with Machines(tmp_path, 3, "100mbit") as machines:
+        machines.write("records.py", RECORDS)
+        line = f"--machines 3 --set bucket_mb=2 -m records {shlex.join(arguments)}"
+        first = machines.launch(0, line, DECENTRAL_TOPOLOGY="ring")
+        last = machines.launch(2, first.join_line())
+        first.expect("has joined. Waiting for 1 more machine")
+        middle = machines.launch(1, f"--processes 2 {first.join_line()}", NCCL_SOCKET_IFNAME="^docker")
+        assert [launcher.end() for launcher in (first, middle, last)] == [0, 0, 0], first.output
+        machines.wait_until_empty()
+    for launcher in (first, middle, last):
+        row = rf"1 +beta +{machines.address(1)} +\d+ CPU cores? +2 +[\d.]+ Mbit/s +[\d.]+ ms"
+        assert re.search(row, launcher.output), launcher.output
+    # Ranks do not follow the order of joining, or no machine would find its part of a checkpoint.
+    for rank, host in enumerate((0, 1, 1, 2)):
+        seen = json.loads((machines.folders[host] / f"worker{rank}.json").read_text())
+        assert seen["arguments"] == arguments
+        assert (seen["WORLD_SIZE"], seen["MASTER_ADDR"]) == ("4", machines.address(0))
+        assert seen["GLOO_SOCKET_IFNAME"] == "eth0"
+        assert seen["NCCL_SOCKET_IFNAME"] == ("^docker" if host == 1 else "=eth0")
+        assert (seen["DECENTRAL_TOPOLOGY"], seen["DECENTRAL_BUCKET_MB"]) == ("ring", "2")
+        assert not [name for name in seen if name.endswith("_AVERAGING")]
+
+
+def test_a_firewall_that_opens_only_the_port_and_all_differences_are_named_on_both(two):
+    two.firewall(0, "ct state established accept", "iif lo accept", "tcp dport 29400 accept", "drop")
+    (two.folders[1] / "records.py").write_text(RECORDS + "# changed")
+    first = two.launch(0, "--machines 2 records.py --lr 1")
+    other = two.launch(1, f"--averaging int8 {first.join_line()}0")
+    for launcher in (first, other):
+        assert launcher.end() == 2
+        for words in (
+            f"({two.address(1)}) cannot connect to",
+            "(no answer), although the opposite direction works",
+            f"sudo ufw allow from {two.address(1)}",
+            "has the script records.py with checksum",
+            "has the arguments `--lr 10`",
+            "has averaging=int8",
+        ):
+            assert words in launcher.output
+    assert not list(two.folders[0].glob("worker*"))
+
+
+def test_nat_is_named_on_both(tmp_path):
+    with Machines(tmp_path, 3) as machines:
+        machines.write("records.py", RECORDS)
+        # Machine 1 reaches machine 0 only through machine 2, which translates its address.
+        machines.run(1, "ip addr flush dev eth0")
+        machines.run(1, "ip addr add 10.8.0.2/24 dev eth0")
+        machines.run(1, f"ip route add {machines.address(0)} via 10.8.0.1")
+        machines.run(2, "ip addr add 10.8.0.1/24 dev eth0")
+        machines.run(
+            2, "sh -c 'cd /proc/sys/net/ipv4; echo 1 >ip_forward; echo 0 | tee conf/*/send_redirects'"
+        )
+        nat = "table ip nat { chain out { type nat hook postrouting priority 100; masquerade; }; }"
+        machines.run(2, shlex.join(["nft", nat]))
+        first = machines.launch(0, "--machines 2 records.py")
+        for launcher in (first, machines.launch(1, first.join_line())):
+            assert launcher.end() == 2
+            assert f"behind NAT, and its connections arrive from {machines.address(2)}" in launcher.output
+            assert "VPN" in launcher.output
+
+
+def test_a_failure_ends_all_and_is_shown_everywhere_as_text(two):
+    first, other = start_waiting(two, "--processes 2")
+    late = two.launch(1, first.join_line())
+    assert late.end() == 2 and "no place for this machine" in late.output
+    (two.folders[0] / "fail1").touch()  # its sibling and the other machine ignore SIGTERM
+    for launcher in (first, other):
+        assert launcher.end() == 1
+        verdict = launcher.output.partition("The run has failed.")[2]
+        assert f"({two.address(0)}), worker 1 exited with status 1" in verdict
+        assert verdict.endswith("ValueError: [bold]row 7\\x07 is broken\n")
+
+
+def test_signals_on_both_machines_reach_each_worker_once_and_a_slow_save_is_awaited(two):
+    first, other = start_waiting(two, "--processes 2")
+    for launcher in (other, first, other):
+        launcher.process.terminate()
+    for launcher in (first, other):
+        launcher.expect("waiting for the workers to save")
+    (two.folders[1] / "may-save").touch()
+    wait_until((two.folders[1] / "saved2").exists)
+    assert first.process.poll() is None
+    (two.folders[0] / "may-save").touch()
+    assert (first.end(), other.end()) == (143, 143)
+    assert [path.read_text() for folder in two.folders for path in folder.glob("saved*")] == ["[15]"] * 3
+
+
+def test_a_second_ctrl_c_ends_all_at_once(two):
+    first, other = start_waiting(two)
+    wait_until(lambda: other.process.send_signal(signal.SIGINT) or other.process.poll() is not None)
+    assert (first.end(), other.end()) == (130, 130)
+    assert "Stopped at once" in first.output
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_a_killed_launcher_leaves_no_process(two, victim):
+    launchers = start_waiting(two)
+    launchers[victim].process.kill()
+    survivor = launchers[1 - victim]
+    assert survivor.end() == 1
+    assert f"({two.address(victim)}) was lost: its launcher has ended" in survivor.output
+
+
+def test_both_sides_of_a_cut_link_end(two):
+    launchers = start_waiting(two, "--set comm_timeout=4")
+    two.firewall(1, "drop", hook="output")
+    for host, launcher in enumerate(launchers):
+        assert launcher.end() == 1
+        assert f"({two.address(1 - host)}) was lost: it has not answered for 4 s" in launcher.output
+
+
+def test_a_machine_may_start_early_and_leave_again(two):
+    line = f"--join {two.address(0)} records.py"
+    early = two.launch(1, line)
+    early.expect("Waiting for the first machine")
+    first = two.launch(0, "--machines 3 records.py")
+    first.expect("has joined")
+    early.process.send_signal(signal.SIGINT)
+    first.expect("has left. Waiting for 2 more machines")
+    taken = two.launch(0, "--machines 2 records.py")
+    assert taken.end() == 2 and "give another --port" in taken.output
+    first.process.terminate()
+    assert (first.end(), early.end()) == (143, 130)
+
+
+def test_the_commands_of_a_dry_run_start_the_same_run(two):
+    arguments = ["--log", "$$ x"]
+    dry = two.launch(
+        0, f"--machines 2 --address {two.address(0)} --dry-run records.py {shlex.join(arguments)}"
+    )
+    assert dry.end() == 0
+    lines = [line for line in dry.output.splitlines() if not line.startswith("#")]
+    torchrun = f"{two.python} -m torch.distributed.run "
+    torchrun = f"PYTHON_EXEC={sys.executable} {torchrun}"  # a warm worker has imported hf_decentral too early
+    runs = [two.start(k, ["sh", "-c", line.replace("torchrun ", torchrun)]) for k, line in enumerate(lines)]
+    assert [run.end() for run in runs] == [0, 0]
+    seen = json.loads((two.folders[1] / "worker1.json").read_text())
+    assert (seen["arguments"], seen["GLOO_SOCKET_IFNAME"]) == (arguments, "eth0")

@@ -1,0 +1,258 @@
+"""The launcher's decisions, and its answers to bad input. None of this needs root."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import shlex
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+import torch
+
+from hf_decentral.cli import main
+from hf_decentral.errors import SettingsError
+from hf_decentral.launch import addresses, checks, devices, messages, settings
+from hf_decentral.launch.messages import Check, Failure, Link, Machine, Offer, Program
+from hf_decentral.launch.options import Options
+from hf_decentral.launch.probe import STALLS
+from hf_decentral.launch.script import describe_program
+from hf_decentral.launch.supervisor import find_cause
+from hf_decentral.launch.workers import Exit
+from hf_decentral.plugin import settings as worker_settings
+
+PROGRAM = Program("train.py", "1234", ["--lr", "1"], {}, {"torch": "2.13.0"}, {})
+FIRST = Machine("a", "alpha", "/", "192.0.2.1", 40001, [], 8, 1, PROGRAM, 0)
+OTHER = Machine("b", "beta", "/", "192.0.2.2", 40002, [], 4, 1, PROGRAM, 1)
+OFFER = Offer("a", 2, False, {}, [], 40000, 60.0)
+
+
+def problems(other, offer=OFFER, first=FIRST, links=None):
+    found = checks.find_problems(offer, Check("a", "1", [first, other], ["a", "b"]), links or {})
+    return "\n".join(map(str, found))
+
+
+@pytest.fixture
+def typed(monkeypatch, capsys, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+
+    def run(line):
+        monkeypatch.setattr(sys, "argv", ["hf-decentral", *shlex.split(line)])
+        with pytest.raises(SystemExit) as ended:
+            main()
+        return ended.value.code, "".join(capsys.readouterr())
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("train.py --machines 2", "Neither --machines nor --join was given before the script's name"),
+        ("--machines 0 train.py", "Expected 1 to 256"),
+        ("--machines 2 --join 192.0.2.1 train.py", "--machines was given with --join"),
+        ("--join 192.0.2.1:port train.py", "Copy the line"),
+        ("--join a..b train.py", "Copy the line"),
+        ("--machines 2 --port 70000 train.py", "0 to 65535"),
+        ("--machines 2 --address alpha train.py", "an IP address of this machine"),
+        ("--machines 2 --address 192.0.2.1 train.py", "cannot be opened at 192.0.2.1"),
+        ("--machines 2 trian.py", "There is no file 'trian.py'"),
+        ("--machines 2 -m json.absent", "There is no module 'json.absent'"),
+        ("--machines 2 trl sft", "-m trl.scripts.sft"),
+        ("--machines 2 sh train.py", "it is a command"),
+        ("--machines 2 --topology rnig train.py", "Did you mean 'ring'?"),
+        ("--machines 2 --set acum=8 train.py", "Did you mean 'accum'?"),
+        ("--machines 2 --set accum train.py", "NAME=VALUE"),
+        ("--machines 2 --set slot=0 train.py", "give --elastic"),
+        ("--machines 2 --allow-different scripts train.py", "Did you mean 'script'?"),
+        ("--machines 2 --ssh a,b train.py", "at least 3"),
+        ("--ssh=-v train.py", "Expected [USER@]HOST[:FOLDER]"),
+        ("--ssh a --ssh-command absent-ssh train.py", "'absent-ssh' was not found"),
+    ],
+)
+def test_bad_input_is_refused_before_anything_starts(typed, line, words):
+    code, output = typed(f"launch {line}")
+    assert code == 2 and words in output, output
+
+
+def test_help_says_where_to_start_and_version_names_what_is_compared(typed):
+    code, output = typed("--help")
+    assert code == 0 and output.index("Start here") < output.index("│ launch") < output.index("│ plan")
+    assert "<bool>" not in output + typed("launch --help")[1]
+    code, output = typed("--version")
+    assert code == 0 and f"torch {torch.__version__.partition('+')[0]}" in output
+
+
+def test_a_dry_run_with_elastic_names_the_lighthouse_and_the_slots(typed):
+    code, output = typed("launch --machines 3 --elastic --address 192.0.2.1 --optim dsgd --dry-run train.py")
+    assert code == 0 and "hf-decentral lighthouse --bind 192.0.2.1:29510" in output
+    assert "DECENTRAL_SLOT=2 DECENTRAL_SLOTS=3" in output
+    assert output.count("hf_decentral.run --optim dsgd train.py") == 3
+
+
+@pytest.mark.parametrize(
+    ("named", "in_script", "expected"),
+    [
+        ({}, {}, ("allreduce", "int4")),
+        ({"averaging": "int8"}, {}, ("allreduce", "int8")),
+        ({}, {"averaging": "plain"}, ("allreduce", "plain")),
+        ({"topology": "ring"}, {}, ("ring", "plain")),
+        ({}, {"topology": "ring"}, ("ring", "plain")),
+        ({}, {"topology": "allreduce"}, ("allreduce", "plain")),
+        ({}, {"algorithm": "dpsgd"}, (worker_settings.resolve({"algorithm": "dpsgd"}, {}).topology, "plain")),
+        ({}, {"optim": "accumadam"}, ("aer", "plain")),
+    ],
+)
+def test_the_default_yields_to_whatever_is_named(monkeypatch, tmp_path, named, in_script, expected):
+    from hf_decentral.trainer.arguments import DecentralizedTrainingArguments, settle
+
+    for name, value in settings.settings_environment(named).items():
+        monkeypatch.setenv(name, value)
+    run = settle(DecentralizedTrainingArguments(output_dir=str(tmp_path), **in_script))
+    assert (run.topology, run.averaging) == expected
+
+
+def test_flags_come_before_the_environment_and_the_file(monkeypatch, tmp_path):
+    (tmp_path / "run.yaml").write_text("topology: ring\naccum: 2\nhosts: [2, 1]\norder: atc\n")
+    monkeypatch.setenv("DECENTRAL_CONFIG", str(tmp_path / "run.yaml"))
+    monkeypatch.setenv("DECENTRAL_ACCUM", "8")
+    named = settings.find_named({"topology": "aer"})
+    assert named == {"topology": "aer", "accum": "8", "hosts": "2,1", "order": "atc"}
+
+
+def test_gpus_are_counted_with_stand_ins(monkeypatch):
+    monkeypatch.delenv("ACCELERATE_USE_CPU", raising=False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 3)
+    monkeypatch.setattr(torch.cuda, "get_device_name", ["A100", "A100", "T4"].__getitem__)
+    gpus = devices.find_gpus()
+    assert (devices.count_processes(None, 3), devices.count_processes(None, 0)) == (3, 1)
+    assert devices.describe_devices(replace(FIRST, gpus=gpus, processes=3)) == "2 x A100, 1 x T4"
+    with pytest.raises(SettingsError, match="--processes 4 was given on a machine with 3 GPUs"):
+        devices.count_processes(4, 3)
+    monkeypatch.setenv("ACCELERATE_USE_CPU", "true")
+    assert devices.find_gpus() == []
+
+
+def test_unequal_gpus_pass_but_not_a_mix_with_cpus_nor_with_elastic():
+    first, other = replace(FIRST, gpus=["T4"]), replace(OTHER, gpus=["A100"] * 2, processes=2)
+    assert not problems(other, first=first)
+    assert "beta (192.0.2.2) has 2 GPUs and alpha (192.0.2.1) has none" in problems(other)
+    assert "--processes 1 on every machine" in problems(other, replace(OFFER, elastic=True), first)
+
+
+def test_another_version_is_named_unless_it_is_allowed():
+    other = replace(OTHER, host="be\x1b]0;ta", program=replace(PROGRAM, versions={"torch": "2.9.1"}))
+    assert "be\\x1b]0;ta (192.0.2.2) has torch 2.9.1.\n  Expected torch 2.13.0" in problems(other)
+    assert not problems(other, replace(OFFER, allowed=["versions"]))
+
+
+def test_a_path_is_not_taken_from_another_machine():
+    assert not problems(OTHER, replace(OFFER, settings={"topology": "auto"}))
+    assert "has no write_cluster" in problems(OTHER, replace(OFFER, settings={"write_cluster": "a.json"}))
+
+
+def test_configuration_files_are_compared_but_not_their_line_endings(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    programs = []
+    for content in (b"lr: 1\n", b"lr: 1\r\n", b"lr: 2\n"):
+        (tmp_path / "sft.yaml").write_bytes(content)
+        programs.append(describe_program(Options(["train.py", "--config=sft.yaml"], machines=2), {}))
+    first = replace(FIRST, program=programs[0])
+    offer = replace(OFFER, allowed=["versions"])
+    assert not problems(replace(OTHER, program=programs[1]), offer, first)
+    assert "the file sft.yaml" in problems(replace(OTHER, program=programs[2]), offer, first)
+
+
+@pytest.mark.parametrize(
+    ("address", "problem", "cure"),
+    [
+        ("192.0.2.2", addresses.NO_ROUTE, "Add a route or a VPN"),
+        ("192.0.2.2", STALLS, "Lower the MTU"),
+        ("127.0.0.1", addresses.REFUSED, "join at the address that the first machine prints"),
+    ],
+)
+def test_each_broken_link_has_its_cure(address, problem, cure):
+    links = {"a": {"b": Link(problem)}, "b": {"a": Link("", address)}}
+    assert cure in problems(replace(OTHER, address=address), links=links)
+
+
+def test_only_well_formed_messages_are_read():
+    check = Check("a", "1", [FIRST, OTHER], ["b"])
+    line = messages.encode(check)
+    assert messages.decode(line.encode()) == check
+    changed = [line.replace("40001", new) for new in ('"40001"', "true", "null", "[]")]
+    for bad in (
+        *changed,
+        line[:50],
+        line.replace('"rank"', '"rang"'),
+        "[]",
+        '{"Machine": {}}',
+        "[" * 100_000,
+    ):
+        assert messages.decode(bad.encode()) is None
+
+
+def test_endpoints():
+    found = addresses.parse_endpoints("alpha,192.0.2.1:5,[2001:db8::1]")
+    assert found == [("alpha", 29400), ("192.0.2.1", 5), ("2001:db8::1", 29400)]
+    assert addresses.parse_endpoints(addresses.format_endpoints(found)) == found
+
+
+def test_the_cause_is_preferred_to_its_consequences():
+    output = (
+        "50%|##\r60%|###\n[rank1]: Traceback (most recent call last):\n[rank1]:   x\n[rank1]: KeyError: 1\n"
+    )
+    cause = Failure("b", "", Exit("worker 1", 1, output).excerpt())
+    assert cause.output == "Traceback (most recent call last):\n  x\nKeyError: 1"
+    consequence = Failure("a", "", "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer")
+    assert find_cause([consequence, cause]) is cause and find_cause([consequence]) is None
+    assert "memory" in Exit("worker 0", -9, "").describe()
+
+
+def test_one_machine_runs_on_a_terminal_with_all_its_cores(tmp_path):
+    (tmp_path / "train.py").write_text(
+        "import json, os\nprint('seen', json.dumps([os.isatty(2), os.environ['OMP_NUM_THREADS']]))\n"
+        "os._exit(0)"
+    )
+    # Only a new interpreter shows what the launcher imports.
+    code = (
+        "import atexit, sys\nfrom hf_decentral.cli import main\n"
+        "atexit.register(lambda: print('imported', [*{'accelerate', 'transformers'} & {*sys.modules}]))\n"
+        "main()"
+    )
+    line = "launch --machines 1 --address 127.0.0.1 --port 0 train.py"
+    environment = {name: value for name, value in os.environ.items() if name != "OMP_NUM_THREADS"}
+    reader, writer = pty.openpty()
+    streams = {"stdin": subprocess.DEVNULL, "stdout": writer, "stderr": writer}
+    with subprocess.Popen(
+        [sys.executable, "-c", code, *line.split()], cwd=tmp_path, env=environment, **streams
+    ) as run:
+        os.close(writer)
+        output = b""
+        with suppress(OSError):
+            while data := os.read(reader, 4096):
+                output += data
+    os.close(reader)
+    assert run.returncode == 0, output
+    assert f"seen {json.dumps([True, str(devices.count_cores())])}\r\n" in output.decode()
+    assert "imported []" in output.decode()
+
+
+def test_a_port_with_another_program_is_no_run(typed):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        stock = torch.distributed.TCPStore(
+            "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+        )
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("hf_decentral.launch.rendezvous.SILENT_BEFORE_TRAINING", 0.5)
+            code, output = typed(f"launch --join 127.0.0.1:{stock.port} train.py")
+    assert code == 2 and "offers no run" in output
