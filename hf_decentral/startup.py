@@ -141,7 +141,7 @@ def _worker_id() -> str:
     return f"{os.environ.get('LOCAL_RANK', '0')}:{os.environ.get('TORCHELASTIC_ERROR_FILE', '')}"
 
 
-def _read_text(path: str | Path) -> str | None:
+def _read_text(path: str) -> str | None:
     """Return a regular file's text well enough to search it, in UTF-8 or UTF-16."""
     with suppress(OSError):
         if Path(path).is_file():  # reading a pipe would take its content from the worker
@@ -157,8 +157,9 @@ def _names_settings() -> bool:
         return False
     if any(os.environ.get(name) for name in _VARIABLES):
         return True
-    files = (os.environ.get("DECENTRAL_CONFIG"), launcher_config() if by_accelerate else None)
-    return any(text is None or _SETTING.search(text) for text in map(_read_text, filter(None, files)))
+    files = [os.environ.get("DECENTRAL_CONFIG") or None, launcher_config() if by_accelerate else None]
+    texts = [_read_text(str(path)) for path in files if path is not None]
+    return any(text is None or _SETTING.search(text) for text in texts)
 
 
 def _uses_package(command: Command) -> bool:

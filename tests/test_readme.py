@@ -2,107 +2,76 @@
 
 from __future__ import annotations
 
-import os
+import json
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-import transformers
+import torch
+import typer
 
+from hf_decentral.cli.app import VERBS, build_app
 from hf_decentral.optimizers import algorithms
 from tests import warm
+from tests.scripts.launches import environment
 
 ROOT = Path(__file__).resolve().parent.parent
 README = (ROOT / "README.md").read_text(encoding="utf-8")
-PYTHON = re.findall(r"```python\n(.*?)```", README, flags=re.S)
-SHELL = " ".join(re.findall(r"```bash\n(.*?)```", README, flags=re.S)).replace("\\\n", " ")
-CLEAN = {
-    name: value for name, value in os.environ.items() if not name.startswith(("DECENTRAL_", "ACCELERATE_"))
-}
+COMMANDS = [
+    shlex.split(line, comments=True)
+    for block in re.findall(r"```bash\n(.*?)```", README, flags=re.S)
+    for line in block.splitlines()
+]
 
 
-def run(words: list[str], folder: Path) -> str:
-    results = subprocess.run(
-        words,
-        cwd=folder,
-        env={**CLEAN, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "HF_HOME": warm.HF_HOME},
-        capture_output=True,
-        text=True,
-        timeout=240,
+def test_it_is_short():
+    assert len(README.splitlines()) <= 150
+
+
+@pytest.mark.parametrize(
+    ("folder", "python", "synchronization"),
+    [
+        ("runs/gossip", warm.PYTHON, "gossip on aer"),
+        ("runs/baseline", warm.PYTHON, "plain All-Reduce"),
+        ("runs/accumadam", sys.executable, "gossip on aer"),  # the real Python, with the installed hook
+    ],
+    ids=["gossip", "baseline", "accumadam"],
+)
+def test_the_launch_files_train_the_example(tmp_path, folder, python, synchronization):
+    [words] = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"] and folder in words]
+    for name in ("scripts", "accelerate_configs"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    launcher = [python, "-m", "accelerate.commands.launch", "--num_processes=2"]  # two are quicker than four
+    ended = subprocess.run(
+        [*launcher, *words[2:]], cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=240
     )
-    assert results.returncode == 0, results.stdout + results.stderr
-    return results.stdout
+    assert ended.returncode == 0, ended.stderr
+    assert "2 workers on 1 host" in ended.stderr and synchronization in ended.stderr
+    assert float(re.search(r"Validation loss ([\d.]+)", ended.stdout)[1]) < 1.5  # guessing gives 2.3
+    last = tmp_path / folder / "checkpoint-150"
+    groups = torch.load(last / "optimizer.pt")["param_groups"]
+    assert ("accum" in groups[0]) == ("accumadam" in words)
+    if "gossip" in synchronization:
+        assert json.loads((last / "decentral.json").read_text())["topology"] == "aer"
 
 
-def test_there_are_three_snippets():
-    assert len(PYTHON) == 3
-
-
-def test_the_imports_for_the_trainer():
-    values: dict[str, type] = {}
-    exec(PYTHON[0], values)
-    assert issubclass(values["Trainer"], transformers.Trainer)
-    assert issubclass(values["TrainingArguments"], transformers.TrainingArguments)
-
-
-def test_the_plugin_snippet_under_the_launcher_and_alone(tmp_path: Path):
-    (tmp_path / "train.py").write_text(PYTHON[1])
-    config = str(ROOT / "accelerate_configs" / "cpu_one_host.yaml")
-    launched = run(
-        [sys.executable, "-m", "accelerate.commands.launch", "--config_file", config, "train.py"], tmp_path
-    )
-    alone = run([warm.PYTHON, "train.py"], tmp_path)
-    for output in (launched, alone):
-        assert output.count("loss of the average:") == 1
-        assert float(output.split("average:")[1].split()[0]) < 0.03  # the targets' variance is 8
-
-
-def test_the_snippet_without_accelerate(tmp_path: Path):
-    (tmp_path / "train.py").write_text(PYTHON[2])
-    torchrun = [warm.PYTHON, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=3"]
-    results = run([*torchrun, "train.py"], tmp_path)
-    assert abs(float(results.split("bias of the average:")[1])) < 1.0
-
-
-def test_every_command_it_names_is_there():
-    verbs = set(re.findall(r"hf-decentral (\w+)", README))
-    tools = {"bench", "calibrate", "doctor", "plan", "simulate", "topology"}
-    assert tools | {"init", "lighthouse", "report", "reproduce"} == verbs
-    results = run([warm.PYTHON, "-m", "hf_decentral.cli", "--help"], ROOT)
-    assert all(verb in results for verb in verbs)
+def test_every_command_it_names_takes_its_flags():
+    assert set(re.findall(r"hf-decentral (\w+)", README)) <= set(VERBS)
+    app = typer.main.get_command(build_app())
+    typed = [words[1:] for words in COMMANDS if words[0] == "hf-decentral"]
+    assert {verb for verb, *_ in typed} == {"launch", "reproduce"}
+    for verb, *arguments in typed:
+        app.commands[verb].make_context(verb, arguments)  # parses without running
 
 
 @pytest.mark.parametrize("target", ["demo", "test"])
 def test_every_make_target_is_there(target):
-    assert f"make {target}" in SHELL
+    assert ["make", target] in COMMANDS
     assert f"\n{target}:" in (ROOT / "Makefile").read_text()
-
-
-def _own(call: str) -> str:
-    """What stands behind the script, up to the next command."""
-    return call.split("pretrain_gpt2.py")[1].split("hf-decentral")[0]
-
-
-def test_every_flag_of_the_script_is_there():
-    script = (ROOT / "scripts" / "pretrain_gpt2.py").read_text(encoding="utf-8")
-    calls = [part for part in SHELL.split("accelerate launch") if "pretrain_gpt2.py" in part]
-    flags = {flag for call in calls for flag in re.findall(r"--(\w+)", _own(call))}
-    assert flags >= {"dataset", "topology", "output_dir"}
-    for flag in flags:
-        assert f"{flag}: " in script, flag
 
 
 def test_it_counts_the_algorithms():
     assert f"[{len(algorithms.names())} algorithms](docs/algorithms/README.md)" in README
-
-
-def test_the_page_about_sharded_workers(tmp_path: Path):
-    page = (ROOT / "docs" / "sharded_workers.md").read_text(encoding="utf-8")
-    arguments, script = re.findall(r"```python\n(.*?)```", page, flags=re.S)
-    (tmp_path / "train.py").write_text(script)
-    torchrun = [warm.PYTHON, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=4"]
-    assert -20 < float(run([*torchrun, "train.py"], tmp_path).split("says")[1]) < 20
-    (tmp_path / "arguments.py").write_text(f"{arguments}\nprint(arguments.averaging)")
-    assert run([warm.PYTHON, "arguments.py"], tmp_path).split()[-1] == "int4"
