@@ -54,7 +54,8 @@ class PlainLoop:
     def _prepare(self, prepare: Method, *args: Any, **kwargs: Any) -> Any:
         accelerator, handler = self._accelerator, self._handler
         prepared = prepare(*args, **kwargs)
-        for model in accelerator._models:
+        items = prepared if isinstance(prepared, tuple) else (prepared,)
+        for model in (item for item in items if isinstance(item, nn.Module)):
             # One process alone may prepare a model for evaluation, which is then not wrapped.
             wrapped = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
             if (wrapped or accelerator.num_processes == 1 or not self._whole) and model not in handler.models:

@@ -142,6 +142,10 @@ class DecentralizedPlugin:
         self._check_axis()
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
+        self._install(accelerator)
+        return self
+
+    def _install(self, accelerator: Accelerator) -> None:
         shown = replace(self.settings, topology=self.topology)
         self.report = RunReport(self._handler, shown, log_to_trackers(accelerator))
         if self.settings.auto:
@@ -152,13 +156,9 @@ class DecentralizedPlugin:
             accelerator.save_state = partial(save_state, self)
             accelerator.load_state = partial(load_state, self)
         self._preemption = LoopPreemption(accelerator)
-        self._warn()
-        return self
-
-    def _warn(self) -> None:
-        if self.accelerator.is_main_process and self.handler.replicas_differ:
+        if accelerator.is_main_process and self.handler.replicas_differ:
             asked_for = self._given is not None or self.settings.fixed("topology")
-            launch.warn(self.accelerator, self.topology if asked_for else None)
+            launch.warn(accelerator, self.topology if asked_for else None)
 
     def _make_handler(self, processes: int) -> SyncHandler:
         run, workers = self.settings, processes if self.axis is None else int(self.axis.size())

@@ -50,7 +50,12 @@ class RunReport:
 
     Args:
         log: passes the figures to the trackers, on the first process.
+
+    Attributes:
+        remark: a line that follows the start line.
     """
+
+    remark = ""
 
     def __init__(
         self, handler: SyncHandler, settings: Settings, log: Callable[[Figures], object] | None = None
@@ -85,6 +90,8 @@ class RunReport:
         self._rank = dist.get_rank() if len(places) > 1 else 0
         if self._rank == 0:
             launch.say(describe_run(self._settings, workers, len(places), len(set(hosts))))
+        if self._rank == 0 and self.remark:
+            launch.say(self.remark)
         if self._settings.lighthouse:  # its handler measures the link, when the hosts have met
             self._units, self._tally.remote = [0], frozenset()
             return

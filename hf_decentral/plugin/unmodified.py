@@ -88,8 +88,8 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             accelerator.get_state_dict = partial(self._get_state_dict, accelerator.get_state_dict)
         for name in ("save_state", "load_state", "get_state_dict", "prepare"):
             setattr(accelerator, name, self._reading_quietly()(getattr(accelerator, name)))
-        if self.handler.replicas_differ and accelerator.is_main_process:
-            launch.say(
+        if self.handler.replicas_differ:
+            self.report.remark = (
                 "The script's own optimizer gossips. All replicas are also averaged after each epoch, before "
                 "evaluation on a prepared DataLoader, and in accelerator.wait_for_everyone()."
             )

@@ -216,7 +216,7 @@ def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
 def warn_where_stock(plugin: DecentralizedPlugin, args: TrainingArguments) -> None:
     """Say on worker 0 that the workers train with All-Reduce, where nobody has asked for that, and that the
     stock Trainer leaves out the weights."""
-    named = dict(plugin.settings.sources)["topology"] != "default"
+    named = plugin.settings.fixed("topology") or plugin.averaging != Settings.averaging
     if plugin.topology == ALLREDUCE and not named and plugin.workers > 1 and args.process_index == 0:
         logger.warning(
             "nobody named a topology, so --optim %s stays with All-Reduce; with --topology aer the workers "

@@ -20,13 +20,13 @@ def silence_unused_parameters_warning() -> None:
     """Use up the warning on a reducer of one number, which sends nothing."""
 
     def provoke(_: float) -> float:
-        reducer_class: Any = dist.Reducer
+        reducer_class: Any = vars(dist)["Reducer"]
         weight = torch.zeros(1, device="cpu", requires_grad=True)
         reducer = reducer_class([weight], [[0]], [4], dist.group.WORLD, find_unused_parameters=True)
         reducer.prepare_for_backward([weight * 2])
         return 0.0
 
     # If another version of torch takes other arguments, the warning merely stays.
-    with suppress(TypeError, RuntimeError, AttributeError), warnings.catch_warnings(), torch.enable_grad():
+    with suppress(TypeError, RuntimeError, KeyError), warnings.catch_warnings(), torch.enable_grad():
         warnings.simplefilter("ignore")
         torch.zeros(1, device="cpu").apply_(provoke)  # inside a tensor's method, C++ warnings become Python's

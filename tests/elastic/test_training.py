@@ -92,6 +92,10 @@ def _loop(rank, store):
         store.set(f"{rank} took {step}", "")
         buffers.add(plugin.elastic._mean)
     assert not buffers, "a failed exchange keeps its copy of the gradients"
+    figures = plugin.report.finish()
+    assert figures["sync_lost_hosts"] == 1 and figures["sync_reconnections"] >= 1, figures
+    assert figures["sync_joined_hosts"] == 0 and figures["sync_paused_seconds"] > 0
+    assert figures.get("sync_link_mbit", figures.get("sync_link_mbit_min")) > 0
     return weights(model)
 
 

@@ -500,7 +500,9 @@ def test_the_consensus_of_a_model_that_was_not_prepared() -> None:
     assert all("prepare(model, optimizer)" in text for text in run(2, _asks_too_early))
 
 
-def test_settings_are_logged_once_with_their_source(caplog: pytest.LogCaptureFixture) -> None:
+def test_changed_settings_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", logger="hf_decentral"):
-        DecentralizedPlugin(topology="ring").attach(accelerator())
-    assert caplog.text.count("topology=ring (argument)") == 1 and "accum=4 (default)" in caplog.text
+        plugin = DecentralizedPlugin(topology="ring", accum=2, order="awc").attach(accelerator())
+        plugin.accelerator.prepare(model())
+        plugin.accelerator.prepare(model())
+    assert caplog.messages.count("hf-decentral: 1 worker trains alone. Settings: accum=2.") == 1

@@ -186,9 +186,11 @@ def test_a_hook_for_gradients_that_are_not_sent_is_told(caplog: pytest.LogCaptur
 
 _SCRIPT = """
 {logging}
+import torch
 from accelerate import Accelerator
 from hf_decentral import DecentralizedPlugin
-DecentralizedPlugin(topology={topology!r}).attach(Accelerator(cpu=True))
+plugin = DecentralizedPlugin(topology={topology!r}).attach(Accelerator(cpu=True))
+plugin.accelerator.prepare(torch.nn.Linear(1, 1))
 """
 
 
@@ -211,5 +213,5 @@ def test_one_line_tells_how_the_workers_average(
     words = [PYTHON, *module, str(tmp_path / "script.py")]
     ended = subprocess.run(words, capture_output=True, text=True, timeout=100, env=environment())
     assert ended.returncode == 0, ended.stderr
-    assert ended.stderr.count("1 worker: topology=") == 1
+    assert ended.stderr.count("hf-decentral: 1 worker trains alone") == 1
     assert ended.stderr.count("nobody to average with") == (topology is not None)

@@ -82,7 +82,8 @@ for fold in range(2):
 record("after fold")
 """
     seen, log = launched(tmp_path, accelerate("decentralized_aer.yaml"), LOOP.format(attach="", body=body))
-    assert "4 workers: topology=aer" in log and "one worker's" not in log and "not used" not in log
+    assert log.count("  waiting ") == 3  # one report for each model, without end_training()
+    assert "4 workers on 1 host gossip on aer." in log and "one worker's" not in log and "not used" not in log
     for worker in seen:
         assert worker["model"] == "Linear" and torch.equal(worker["resumed"], worker["last"])
         torch.testing.assert_close(worker["evaluated"], mean(seen, "early"))
@@ -105,7 +106,7 @@ accelerator.load_state("state")
 record("loaded")
 train("last", 1)
 """
-    shorten = "from hf_decentral.plugin import unmodified; unmodified._GRACE_SECONDS = 0.1"
+    shorten = "from hf_decentral.plugin import unmodified; unmodified.GRACE_SECONDS = 0.1"
     source = LOOP.format(attach=shorten, body=body)
     seen, log = launched(tmp_path, torchrun(2), source, "--topology=ring", "--averaging=int8", "--optim=dsgd")
     assert torch.equal(seen[1]["loaded"], seen[0]["saved"])
@@ -124,14 +125,15 @@ train("last", 1)
 def test_the_baseline_stays_ddp(tmp_path, launcher):
     seen, log = launched(tmp_path, launcher, LOOP.format(attach="", body="train('last')"))
     assert seen[0]["model"] == "DistributedDataParallel" and torch.equal(seen[0]["last"], seen[1]["last"])
-    assert "2 workers: topology=allreduce" in log and "not used" not in log
+    assert "2 workers on 1 host average gradients by plain All-Reduce." in log and "not used" not in log
+    assert log.count("this run is plain DDP") == 1
 
 
 def test_a_script_keeps_its_own_plugin(tmp_path):
     attach = "from hf_decentral import DecentralizedPlugin; DecentralizedPlugin('ring').attach(accelerator)"
     source = LOOP.format(attach=attach, body="train('last'); record('end')")
     seen, log = launched(tmp_path, accelerate("cpu_one_host.yaml"), source)
-    assert log.count("workers: topology=") == 1 and "topology=ring (argument)" in log
+    assert log.count("workers on 1 host") == log.count("  waiting ") == 1 and "gossip on ring" in log
     assert not torch.equal(seen[0]["end"], seen[1]["end"])
 
 

@@ -50,7 +50,7 @@ def test_four_workers_go_on_bit_for_bit_and_two_from_the_consensus(tmp_path: Pat
     last = "checkpoints/step_00000006"
     assert after["sent_bytes"] >= before["sent_bytes"]  # what was on the way at the checkpoint is sent again
     assert after["waited_seconds"] >= lines(stopped)[2]["waited_seconds"]
-    assert "topology=aer (" in stopped.with_suffix(".log").read_text()
+    assert "gossip on aer" in stopped.with_suffix(".log").read_text()
     one, other = replicas(whole / last), replicas(stopped / last)
     assert len(one) == 4 and not same(one[0]["models"], one[1]["models"])
     for name in ("models", "optimizers", "schedulers"):

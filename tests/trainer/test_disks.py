@@ -122,6 +122,7 @@ def _scenarios(rank, root):
     return [text for record in log.buffer if "do not share" in (text := record.getMessage())]
 
 
+@pytest.mark.processes
 def test_each_disk_gets_what_its_workers_need(tmp_path):
     first, *others = run(4, _scenarios, str(tmp_path), timeout=280)
     assert not any(others) and len(first) == len(set(first))

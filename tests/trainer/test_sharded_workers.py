@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -92,3 +93,17 @@ def test_gradients_in_codes_go_on_bit_for_bit(tmp_path: Path):
     for result, other in zip(whole, again, strict=True):
         assert torch.equal(result["weights"], whole[0]["weights"])
         assert torch.equal(other["weights"], result["weights"])
+
+
+def _on_two_disks(rank: int, root: str, how: dict[str, Any]) -> None:
+    Path(root, str(rank // 2)).mkdir(exist_ok=True)
+    os.chdir(Path(root, str(rank // 2)))
+    os.environ.update(LOCAL_RANK=str(rank % 2), GROUP_RANK=str(rank // 2))
+    whole, again = (trainer("out", save_strategy="steps", save_steps=2, max_steps=3, **how) for _ in range(2))
+    whole.train()
+    again.train("out/checkpoint-2")
+    assert torch.equal(weights(again.model), weights(whole.model))
+
+
+def test_hosts_that_share_no_disk_resume_bit_for_bit(tmp_path: Path):
+    run(4, _on_two_disks, str(tmp_path), {"topology": "allreduce", "averaging": "int4"})

@@ -25,7 +25,7 @@ def _against_stock(rank: int, folder: str, changed: dict[str, Any]) -> tuple[Any
         own = {"topology": "allreduce"} if make is trainer else {}
         result = make(Path(folder) / f"{make.__name__}", **changed, **own)
         result.train()
-        logs = [{k: v for k, v in line.items() if "second" not in k and "runtime" not in k}
+        logs = [{k: v for k, v in line.items() if not any(own in k for own in ("second", "runtime", "sync_"))}
                 for line in result.state.log_history]  # fmt: skip
         results.append((weights(result.model), logs, result.evaluate()["eval_loss"]))
     return tuple(results)

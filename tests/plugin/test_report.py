@@ -1,0 +1,243 @@
+"""The start line and the closing report. scripts/maintenance/check_report.py checks rates and times."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+import time
+from logging.handlers import BufferingHandler
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from accelerate.tracking import GeneralTracker
+from accelerate.utils import ProjectConfiguration
+from torch import nn
+from transformers import TrainerCallback
+
+from hf_decentral import DecentralizedPlugin
+from hf_decentral.engine import reduction
+from hf_decentral.engine.tally import Faults, Totals
+from hf_decentral.errors import MismatchError
+from hf_decentral.plugin import report
+from hf_decentral.plugin.figures import Measured, compute_figures, write_lines
+from hf_decentral.plugin.plain_loop import PlainLoop
+from hf_decentral.plugin.settings import resolve
+from hf_decentral.plugin.start_line import describe_run
+from hf_decentral.transport.collectives import Position
+from hf_decentral.transport.link_test import Link
+from tests.plugin.loops import accelerator
+from tests.processes import run
+from tests.trainer import runs
+
+INT4 = {"topology": "allreduce", "averaging": "int4"}
+GRADIENT_BYTES = 4 * 256 * 256
+
+
+@pytest.mark.parametrize(
+    ("settings", "sizes", "sentence"),
+    [
+        (INT4, (3, 3, 2), "3 workers on 2 hosts average gradients by All-Reduce, in int4 between hosts."),
+        (
+            INT4,
+            (2, 4, 1),
+            "2 workers of 2 processes on 1 host average gradients by plain All-Reduce; nothing is quantized, "
+            "since int4 applies between hosts.",
+        ),
+        (
+            {"topology": "then(ring, 5, allreduce)", "averaging": "int2", "accum": 4, "hosts": "1,1"},
+            (2, 2, 2),
+            "2 workers on 2 hosts gossip on ring with int4 averaging for 5 steps, then average gradients by "
+            "All-Reduce, in int2 between hosts. Settings: hosts=1,1.",
+        ),
+        (
+            {**INT4, "lighthouse": "192.0.2.1:1", "slot": 1, "slots": 3},
+            (1, 1, 1),
+            "up to 3 hosts with 1 worker each average gradients by All-Reduce, in int4 between hosts. "
+            "This is slot 1 of the lighthouse at 192.0.2.1:1.",
+        ),
+    ],
+)
+def test_the_start_line(settings, sizes, sentence):
+    assert describe_run(resolve(settings, {}), *sizes) == f"hf-decentral: {sentence}"
+
+
+def lines(waited, link, **more):
+    """Steps of 1 s on two hosts, where DDP would send 8 Mbit."""
+    totals = Totals(11, 10.0, waited, 1.25e6, 1e7)
+    measured = Measured("host", [[totals]] * 2, {0: 0.3, 1: 0.6}, {0: "a", 1: "b"}, link, **more)
+    return write_lines(measured, compute_figures(measured))
+
+
+def test_the_verdict_claims_only_what_the_bounds_allow():
+    assert "3.2 s to 3.6 s on this link: this run's steps were 3.2 to 3.6 times" in lines(
+        4.0, Link(8e6 / 3, False)
+    )
+    assert "this run was not clearly faster" in lines(4.0, Link(8e6 / 3, True))
+    assert "this run was slower than DDP" in lines(4.0, Link(1e9, False))
+    assert "this run was not faster than DDP" in lines(0.1, Link(1e9, False))
+    text = lines(4.0, Link(1e9, True), faults=Faults(2, 1, 0, 12.0))
+    for part in (
+        "125 kB per host",
+        "8.0 times as much",
+        "40% of",
+        "at least 1 Gbit/s",
+        "b computes 2.0 times",
+    ):
+        assert part in text
+    assert "survived 2 host losses, 1 join; paused for 12 s" in text
+
+
+def test_what_is_not_known_is_left_out():
+    assert [row.split()[0] for row in lines(None, Link(1e9, False)).splitlines()[1:]] == ["sent", "link"]
+    assert [row.split()[0] for row in lines(1.0, None, is_complete=False).splitlines()[1:]] == ["waiting"]
+
+
+def test_compiling_the_quantizer_is_announced_once(caplog, monkeypatch):
+    monkeypatch.setattr(reduction, "_fused", lambda *_: None)  # tests/codecs runs the compiler
+    reduction._announce_compiling.cache_clear()
+    for _ in range(2):
+        reduction.Reduction({"weight": [512, 512]}, 4, Position(0, 2), torch.device("cpu")).fuse()
+    assert caplog.text.count("Compiling the quantizer") == 1
+
+
+class Tracker(GeneralTracker):
+    name, requires_logging_directory, tracker = "test", False, None
+
+    def __init__(self):
+        super().__init__()
+        self.logged = []
+
+    def log(self, values, step=None):
+        self.logged.append(values)
+
+
+class Loop:
+    def __init__(self, project=None, **settings):
+        self.tracker = Tracker()
+        self.accelerator = accelerator(log_with=self.tracker, project_config=project)
+        self.accelerator.init_trackers("test")
+        if settings:
+            self.plugin = DecentralizedPlugin(**settings).attach(self.accelerator)
+        else:
+            PlainLoop(self.accelerator, resolve({"topology": "allreduce"}))
+        torch.manual_seed(0)
+        model = nn.Linear(256, 256, bias=False)
+        self.model, self.optimizer = self.accelerator.prepare(model, torch.optim.Adam(model.parameters()))
+
+    def train(self, steps=4, pause=0.0):
+        for _ in range(steps):
+            time.sleep(pause)
+            self.accelerator.backward(self.model(torch.randn(2, 256)).square().mean())
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+        return runs.weights(self.model)
+
+    def figures(self):
+        report.finish_reports()
+        report.finish_reports()
+        assert len(self.tracker.logged) == self.accelerator.is_main_process
+        return self.tracker.logged[0] if self.tracker.logged else {}
+
+
+def listen():
+    log = BufferingHandler(1000)
+    log.flush = lambda: None  # logging empties the buffer at exit
+    logging.getLogger("hf_decentral").addHandler(log)
+    logging.getLogger("hf_decentral").setLevel(logging.INFO)
+    return log
+
+
+class Logs(TrainerCallback):
+    def on_log(self, args, state, control, logs, **kwargs):
+        self.last = dict(logs)
+
+
+def _three_workers_on_two_hosts(rank, folder):
+    os.environ.update(GROUP_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2))
+    log, seen = listen(), {}
+    for name, settings in {"plain": {}, "int4": INT4, "gossip": {"topology": "one_peer_exponential"}}.items():
+        loop = Loop(**settings)
+        loop.train(pause=0.15 * (rank == 2))
+        seen[name] = loop.figures()
+    callback = Logs()
+    trainer = runs.trainer(folder, callbacks=[callback], **INT4)
+    for name in ("trainer", "again"):
+        seen[name] = trainer.train().metrics
+        assert callback.last.keys() >= {key for key in seen[name] if key.startswith("sync_")}
+
+    report._PATIENCE_SECONDS = 0.3
+    loop = Loop(**INT4)
+    loop.train()
+    dist.barrier()
+    dist.destroy_process_group()
+    if rank == 2:
+        sys.last_value = RuntimeError()  # it ends with an error, and reports nothing
+    atexit._run_exitfuncs()
+    seen["alone"] = loop.tracker.logged
+    return seen, [record.getMessage() for record in log.buffer]
+
+
+@pytest.mark.processes
+def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
+    (seen, said), *others = run(3, _three_workers_on_two_hosts, str(tmp_path))
+    assert not [line for _, lines in others for line in lines if "hf-decentral" in line]
+    assert sum("3 workers on 2 hosts" in line for line in said) == 5
+    assert sum("  waiting " in line for line in said) == 6
+    ddp = 4 / 3 * GRADIENT_BYTES  # one edge of the ring leaves each host
+    # In gossip on three workers, one worker of each host sends to the other host.
+    for name, sent in {"plain": ddp, "int4": ddp / 8, "gossip": GRADIENT_BYTES}.items():
+        assert seen[name]["sync_ddp_bytes_per_step"] == pytest.approx(ddp)
+        assert seen[name]["sync_bytes_per_step"] == pytest.approx(sent, rel=0.2 * (name == "int4"))
+        assert seen[name]["sync_slowest"] == 1 and seen[name]["sync_wait_share"] > 0
+        assert ("sync_ddp_step_seconds_min" in seen[name]) == (name != "plain")
+    assert seen["trainer"]["sync_bytes_per_step"] == seen["again"]["sync_bytes_per_step"] > 0
+    assert "no figures came from host 1" in said[-1] and "sync_bytes_per_step" not in seen["alone"][0]
+
+
+def _stock_trainer_output(rank, folder):
+    path, kept = Path(folder, f"stderr{rank}"), os.dup(2)
+    with path.open("w") as file:
+        os.dup2(file.fileno(), 2)
+        runs.trainer(
+            folder, topology="allreduce", max_steps=2, ddp_find_unused_parameters=rank == 0 or None
+        ).train()
+        os.dup2(kept, 2)
+    return path.read_text()
+
+
+@pytest.mark.processes
+def test_torch_warns_of_unused_parameters_only_if_the_user_chose_the_search(tmp_path):
+    chosen, default = run(2, _stock_trainer_output, str(tmp_path))
+    assert "find_unused_parameters=True" in chosen and "find_unused_parameters" not in default
+
+
+def _loops_without_a_shared_disk(rank, root):
+    """Hosts 1 and 2 share the second disk."""
+    os.environ.update(GROUP_RANK=str(rank), LOCAL_RANK="0")
+    Path(root, str(min(rank, 1))).mkdir(exist_ok=True)
+    os.chdir(Path(root, str(min(rank, 1))))
+    log = listen()
+    for name, settings in {"plain": {}, "int4": INT4, "ring": {"topology": "ring"}}.items():
+        loop, again = (
+            Loop(ProjectConfiguration(name, automatic_checkpoint_naming=True, total_limit=2), **settings)
+            for _ in range(2)
+        )
+        for _ in range(3):
+            loop.train(1)
+            loop.accelerator.save_state()
+        expected = loop.train(2)
+        assert sorted(os.listdir(f"{name}/checkpoints")) == ["checkpoint_1", "checkpoint_2"]
+        again.accelerator.load_state()
+        assert torch.equal(again.train(2), expected)
+    with pytest.raises(MismatchError, match="checkpoint to load"):
+        Loop().accelerator.load_state(f"plain/checkpoints/checkpoint_{1 + min(rank, 1)}")
+    return sum("do not share" in record.getMessage() for record in log.buffer)
+
+
+@pytest.mark.processes
+def test_loops_resume_exactly_without_a_shared_disk(tmp_path):
+    assert run(3, _loops_without_a_shared_disk, str(tmp_path)) == [3, 0, 0]
