@@ -23,7 +23,7 @@ needs_namespaces = pytest.mark.skipif(
     reason="needs root and iproute2, and nftables",
 )
 NAMES = ("alpha", "beta", "gamma", "delta")
-PATIENCE = float(os.environ.get("LAUNCH_TEST_PATIENCE", 120))  # for a test that fails; nothing is timed
+PATIENCE = 120  # for a test that fails; nothing is timed
 
 
 def wait_until(condition, what="the condition"):
