@@ -93,7 +93,8 @@ def _counted(rank: int, folder: str) -> int:
 
 def test_without_callbacks_that_may_want_something_no_step_waits_for_all(tmp_path: Path) -> None:
     for gathers in run(2, _counted, str(tmp_path)):
-        assert gathers <= 5 + 4  # settings twice; data, steps and callbacks once; then one a line of the log
+        # At the start: settings twice, disks thrice; data, resuming, steps and callbacks once.
+        assert gathers <= 9 + 4  # then one for each line of the log
 
 
 def _early(rank: int, folder: str) -> int:
