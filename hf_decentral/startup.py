@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 SWITCH = "HF_DECENTRAL_AUTORUN"
 _MARKER = "HF_DECENTRAL_RUNNING"
-_VARIABLES = ("DECENTRAL_TOPOLOGY", "DECENTRAL_AVERAGING", "DECENTRAL_ALGORITHM", "DECENTRAL_LIGHTHOUSE")
-# Loose on purpose: a misspelt key must reach the reader of settings, which reports it.
+# Both are loose on purpose: a misspelt name must reach the reader of settings, which reports it.
+_VARIABLE = re.compile("DECENTRAL_(?:TOP|AV|ALG|LIGH|OPTIM)")
 _SETTING = re.compile(
     r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|lighth)[\w-]*[\"']?\s*:",
     re.I | re.M,
@@ -155,7 +155,7 @@ def _names_settings() -> bool:
     # A single process of `accelerate launch` has no rank.
     if not ranked and not any(_launcher_flags(words) is not None for words, _ in _parents()[:1]):
         return False
-    if any(os.environ.get(name) for name in _VARIABLES):
+    if any(value and _VARIABLE.match(name) for name, value in os.environ.items()):
         return True
     files = [os.environ.get("DECENTRAL_CONFIG") or None, launcher_config() if by_accelerate else None]
     texts = [_read_text(str(path)) for path in files if path is not None]

@@ -17,7 +17,7 @@ from hf_decentral.launch.supervisor import (
     STOP_SIGNALS,
     describe_failure,
     find_cause,
-    saved_on,
+    read_stop_signal,
     wait_for,
 )
 from hf_decentral.launch.workers import Workers
@@ -96,7 +96,7 @@ class ElasticSupervisor:
                 raise CutOff
             self._remind_of_end()
             session.poll()
-        if number := self._stop_signal() or max(map(saved_on, workers.poll())):
+        if number := self._stop_signal() or max(map(read_stop_signal, workers.poll())):
             return self._stop(workers, number)
         wait_for(session, workers.have_ended, _SIBLING_SECONDS)
         failures = [

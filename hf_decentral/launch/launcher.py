@@ -45,11 +45,14 @@ def launch(options: Options) -> int:
         raise LaunchError(
             f"this machine runs {platform.system()}", "the launcher needs Linux", "use WSL2 or a container"
         )
-    program = describe_program(options, {})
+    # Whatever can be refused comes before torch, whose import takes seconds.
+    program = describe_program(options)
     endpoints = addresses.parse_endpoints(options.join) if options.join else []
     for target in options.ssh:
         ssh_command(options.ssh_command, target, [])
     addresses.named_address()
+    for flag in options.misplaced_flags:
+        say(f"{flag} goes to the script, since it follows its name. The launcher's flags come before it.")
     import_torch()
     named = settings.find_named(options.settings)
     if options.dry_run:

@@ -147,6 +147,14 @@ class Failure:
 
 
 @dataclass(frozen=True)
+class Success:
+    """A worker has exited with status 0. Others may still be waiting for it."""
+
+    sender: str
+    ending: str
+
+
+@dataclass(frozen=True)
 class Done:
     """All workers of a machine have ended, and none has failed."""
 
@@ -170,7 +178,7 @@ class Lost:
     reason: str
 
 
-Message = Offer | Join | Full | Check | Links | Stop | Failure | Done | Left | Lost
+Message = Offer | Join | Full | Check | Links | Stop | Failure | Success | Done | Left | Lost
 _KINDS = {kind.__name__: kind for kind in get_args(Message)}
 
 

@@ -70,6 +70,12 @@ class Options:
         """The first machine's port; 0 takes a free one."""
         return PORT if self.port is None else self.port
 
+    @property
+    def misplaced_flags(self) -> list[str]:
+        """The launcher's flags among the script's arguments. A script that parses none would ignore them."""
+        given = {word.partition("=")[0] for word in self.command[1:]}
+        return [flag for flag in map(_flag, _DISTINCTIVE) if flag in given]
+
     def _check_role(self) -> None:
         if not self.join and self.machines is None and not self.ssh:
             raise SettingsError(
@@ -87,6 +93,8 @@ class Options:
             )
 
 
+# Without --port, --address and the like, which many scripts have too.
+_DISTINCTIVE = ("machines", "join", "ssh", "elastic", "processes", "allow_different", "dry_run")
 _RANGES = {
     "machines": (1, MOST_MACHINES),
     "port": (0, 65535),

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from hf_decentral.launch import messages
-from hf_decentral.launch.messages import Check, Failure, Join, Link, Machine, Message, Offer, Stop
+from hf_decentral.launch.messages import Check, Failure, Join, Link, Machine, Message, Offer, Stop, Success
 from hf_decentral.launch.output import printable
 from hf_decentral.launch.probe import probe_links
 from hf_decentral.launch.store import SharedLog
@@ -37,6 +37,7 @@ class RunState:
     links: dict[str, dict[str, dict[str, Link]]] = field(default_factory=dict)
     stops: list[Stop] = field(default_factory=list)
     failures: list[Failure] = field(default_factory=list)
+    successes: list[Success] = field(default_factory=list)
     done: set[str] = field(default_factory=set)
     gone: dict[str, str] = field(default_factory=dict)
 
@@ -66,6 +67,8 @@ class RunState:
                 self.stops.append(message)
             case Failure() if message.sender in self.machines:
                 self.failures.append(message)
+            case Success() if message.sender in self.machines:
+                self.successes.append(message)
             case messages.Done():
                 self.done.add(message.sender)
             case messages.Left() | messages.Lost():

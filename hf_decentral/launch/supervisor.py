@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from textwrap import indent
 
-from hf_decentral.launch.messages import Done, Failure, Offer, Stop
+from hf_decentral.launch.messages import Done, Failure, Offer, Stop, Success
 from hf_decentral.launch.options import Options
 from hf_decentral.launch.output import printable, say
 from hf_decentral.launch.session import Session
@@ -20,6 +20,7 @@ FAILED = 1
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _CAUSE_SECONDS = 3.0  # a worker that raises closes its connections some time before it exits
 _TERMINATE_SECONDS = 2.0
+_EARLY_SECONDS = 30.0  # a worker that has exited this long before the others may be keeping them waiting
 # What a worker prints when another one has failed: gloo, NCCL, the store, and this package.
 _CONSEQUENCE = re.compile(
     r"gloo/transport.*(Connection|Read error|Broken pipe)|Connection closed by peer|ncclRemoteError|"
@@ -47,9 +48,17 @@ def wait_for(session: Session, condition: Callable[[], object], seconds: float) 
         session.poll()
 
 
-def saved_on(end: Exit) -> int:
-    """Return the signal on which a worker has saved and exited, as its status says; or 0."""
+def read_stop_signal(end: Exit) -> int:
+    """Return the signal on which a worker has exited by itself, with the status 128 plus its number; or 0."""
     return end.status - 128 if end.status - 128 in STOP_SIGNALS else 0
+
+
+def _describe_stop(stop: Stop, exits: list[Exit]) -> str:
+    verdict = f"The run was stopped by {signal.Signals(stop.signal).name}."
+    # Python turns SIGINT into an exception, for which hf_decentral.run prints the same warning.
+    if any(read_stop_signal(end) or not end.status for end in exits):
+        return verdict
+    return f"{verdict} The script did not handle the signal: expect no new checkpoint."
 
 
 class Supervisor:
@@ -63,6 +72,7 @@ class Supervisor:
         self._deadline = math.inf
         self._seen = 0
         self._done = False
+        self._remind_at: float | None = None
 
     def run(self, start: Callable[[], Workers]) -> int:
         """Return the launcher's exit status."""
@@ -81,9 +91,9 @@ class Supervisor:
             self._session.poll()
             self._follow_signals(workers)
             self._report(workers)
-            stop = self._stop
-            if stop and state.done >= state.machines.keys():
-                return 128 + stop.signal, f"The run was stopped by {signal.Signals(stop.signal).name}."
+            self._remind_of_early_exit()
+            if self._stop and state.done >= state.machines.keys():
+                return 128 + self._stop.signal, _describe_stop(self._stop, workers.poll())
             if state.done >= state.machines.keys():
                 return 0, "The run has finished on all machines."
             if self._signals.impatient:
@@ -100,7 +110,7 @@ class Supervisor:
         if self._stop:
             return
         # A scheduler may signal the workers themselves.
-        number = self._signals.received or max(map(saved_on, workers.poll()), default=0)
+        number = self._signals.received or max(map(read_stop_signal, workers.poll()), default=0)
         stops = [stop for stop in self._state.stops if stop.signal in STOP_SIGNALS]
         if number and not stops:
             stops = [Stop(self._session.me, number, False)]
@@ -116,14 +126,29 @@ class Supervisor:
         ended, exits = workers.have_ended(), workers.poll()
         for end in exits[self._seen :]:
             failure = Failure(self._session.me, end.describe(), end.excerpt())
-            by_signal = saved_on(end) or -end.status in STOP_SIGNALS or not find_cause([failure])
+            by_signal = read_stop_signal(end) or -end.status in STOP_SIGNALS or not find_cause([failure])
             if end.status and not (self._stop and by_signal):
                 self._own.append(failure)
                 self._session.log.post(failure)
+            elif not end.status:
+                self._session.log.post(Success(self._session.me, end.describe()))
         self._seen = len(exits)
         if ended and not self._own and not self._done:
             self._done = True
             self._session.log.post(Done(self._session.me))
+
+    def _describe_first_success(self) -> str:
+        first = self._state.successes[0]
+        return printable(f"On {self._state.machines[first.sender]}, {first.ending}")
+
+    def _remind_of_early_exit(self) -> None:
+        """Say once that a worker is gone. torch would wait for it in silence, for 30 minutes by default."""
+        if not self._state.successes or self._stop or self._options.attached:
+            return
+        self._remind_at = self._remind_at or time.monotonic() + _EARLY_SECONDS
+        if time.monotonic() > self._remind_at:
+            self._remind_at = math.inf
+            say(f"{self._describe_first_success()}, and others still run. If they wait for it, press Ctrl-C.")
 
     def _describe_loss(self) -> str:
         state, session = self._state, self._session
@@ -147,6 +172,8 @@ class Supervisor:
         cause, loss = find_cause(failures), self._describe_loss()
         # A launcher that was killed takes its workers along, long before its silence reaches the limit.
         verdict = describe_failure(session, cause or failures[0]) if cause or not loss else loss
+        if state.successes and not cause and not loss:
+            verdict += f"\n{self._describe_first_success()} while the others still needed it."
         workers.signal(signal.SIGTERM)
         wait_for(session, workers.have_ended, _TERMINATE_SECONDS)
         return f"\nThe run has failed. {verdict}"

@@ -27,6 +27,7 @@ _PR_SET_PDEATHSIG = 1
 _RELEASE_SECONDS = 2.0  # for killed workers to give their GPU memory back
 _TRACEBACK_LINES, _OTHER_LINES, _LINE_LENGTH = 30, 6, 500
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
+_RUNNER_FRAME = re.compile(r'^  File "(<frozen runpy>|.*/hf_decentral/run/__\w+__\.py)".*\n(    .*\n)*', re.M)
 
 
 def start_child(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
@@ -65,6 +66,7 @@ class Exit:
         """Return the last traceback, or else the last lines. Of a progress bar only the last state counts."""
         lines = [line.rstrip("\r").rpartition("\r")[2] for line in self.output.split("\n")]
         lines = [_RANK_PREFIX.sub("", line)[:_LINE_LENGTH] for line in lines if line.strip()]
+        lines = _RUNNER_FRAME.sub("", "\n".join(lines)).split("\n")
         starts = [k for k, line in enumerate(lines) if line.endswith("Traceback (most recent call last):")]
         return "\n".join(lines[starts[-1] :][-_TRACEBACK_LINES:] if starts else lines[-_OTHER_LINES:])
 

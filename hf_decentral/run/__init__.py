@@ -12,7 +12,6 @@ if the script rejects flags that it does not know.
 from __future__ import annotations
 
 import argparse
-import importlib.util
 import logging
 import os
 import runpy
@@ -21,13 +20,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from hf_decentral.errors import LaunchError, no_traceback
+from hf_decentral.errors import no_traceback
 from hf_decentral.run.deferred import before_first_library
+from hf_decentral.run.lookup import find_module, require_file
 from hf_decentral.run.methods import Method, wrap
 from hf_decentral.startup import mark_running
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from hf_decentral.run.patches import Patches
 
 # The modules of transformers from which scripts import these names.
-_STAND_IN = {
+_REPLACED_CLASSES = {
     "trainer": ("Trainer", "TrainingArguments"),
     "trainer_seq2seq": ("Seq2SeqTrainer", "Trainer"),
     "training_args": ("TrainingArguments",),
@@ -52,16 +52,16 @@ def log_to_stderr() -> None:
 
 
 def exchange() -> None:
-    """Put our Trainers and arguments in the place of those of transformers, in this process."""
+    """Replace the Trainer and TrainingArguments classes of transformers with ours, in this process."""
     ours = import_module("hf_decentral.trainer")
-    for home, names in _STAND_IN.items():
+    for home, names in _REPLACED_CLASSES.items():
         module = import_module(f"transformers.{home}")
         for name in names:
             setattr(module, name, getattr(ours, f"Decentralized{name}"))
-    # Only now: importing a Trainer may put another module object in the place of transformers itself. One
-    # that is put there later looks the names up in the modules above.
+    # Last, because importing a Trainer can replace sys.modules["transformers"]. A later replacement finds
+    # the names in the modules above.
     package = sys.modules["transformers"]
-    for name in {name for names in _STAND_IN.values() for name in names}:
+    for name in {name for names in _REPLACED_CLASSES.values() for name in names}:
         setattr(package, name, getattr(ours, f"Decentralized{name}"))
 
 
@@ -99,6 +99,10 @@ def _patched(options: Mapping[str, str], script_args: Sequence[str], folder: Pat
         if not end.code and not {"-h", "--help"} & {*script_args}:
             patch().finish()
         raise
+    except KeyboardInterrupt:  # a Trainer that has saved raises SystemExit
+        if os.environ.get("LOCAL_RANK", "0") == "0":
+            sys.stderr.write("The script did not handle Ctrl-C: expect no new checkpoint.\n")
+        raise
     patch().finish()
 
 
@@ -108,12 +112,7 @@ def run_script(path: Path, words: Sequence[str], options: Mapping[str, str] | No
     Raises:
         LaunchError: there is no such file.
     """
-    if not path.is_file():
-        raise LaunchError(
-            f"there is no file {str(path)!r} (looked for from {os.getcwd()!r})",
-            "expected the script as after `python`, then its own arguments",
-            "check the path; a module is named with -m: python -m hf_decentral.run -m package.module",
-        )
+    require_file(str(path))
     with _patched(options or {}, words, path.resolve().parent):
         _execute(path, words)
 
@@ -122,14 +121,13 @@ def _execute(path: Path, words: Sequence[str]) -> None:
     sys.argv = [str(path), *words]
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = str(path.resolve().parent)
-    # runpy.run_path would give the file's name and sys.argv[0] one and the same path; python makes the first
-    # one absolute.
-    whole = str(path.absolute())
-    loader = SourceFileLoader("__main__", whole)
+    # Python makes __file__ absolute and leaves sys.argv[0] as typed; runpy.run_path cannot do both.
+    absolute = str(path.absolute())
+    loader = SourceFileLoader("__main__", absolute)
     script = ModuleType("__main__")
-    script.__file__, script.__loader__ = whole, loader
+    script.__file__, script.__loader__ = absolute, loader
     sys.modules["__main__"] = script
-    exec(loader.source_to_code(loader.get_data(whole), whole), vars(script))
+    exec(loader.source_to_code(loader.get_data(absolute), absolute), vars(script))
 
 
 def run_module(name: str, words: Sequence[str], options: Mapping[str, str] | None = None) -> None:
@@ -138,26 +136,10 @@ def run_module(name: str, words: Sequence[str], options: Mapping[str, str] | Non
     Raises:
         LaunchError: there is no such module.
     """
-    if _find_module(name) is None:
-        raise LaunchError(
-            f"there is no module {name!r}",
-            "expected the name of a module that can be imported, with dots and without .py",
-            f"check the name; modules are found as after `python -m`, first in {sys.path[0]!r}",
-        )
+    find_module(name)
     with _patched(options or {}, words, None):
         sys.argv = [name, *words]
         runpy.run_module(name, run_name="__main__", alter_sys=True)
-
-
-def _find_module(name: str) -> ModuleSpec | None:
-    """Find a module without importing its packages, which may derive classes from the stock Trainer."""
-    package, *inner = name.split(".")
-    spec = importlib.util.find_spec(package) if package else None
-    for part in inner:
-        if spec is None or spec.submodule_search_locations is None:
-            return None
-        spec = PathFinder.find_spec(part, list(spec.submodule_search_locations))
-    return spec
 
 
 def main(words: Sequence[str] | None = None) -> None:

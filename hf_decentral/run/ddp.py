@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 import weakref
 from collections.abc import Callable, MutableMapping
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
@@ -14,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from hf_decentral.checkpoint.disks import find_writers
 from hf_decentral.elastic.handler import loop_without_steps
 from hf_decentral.engine.all_reduce import bucket_mb, comm_hook
 from hf_decentral.engine.gossip_handler import trained_by
@@ -27,6 +30,18 @@ from hf_decentral.run.methods import Method, wrap
 
 # These wrap models for a plugin or a benchmark, which choose the hook themselves.
 _MANAGED = ("accelerate.", "hf_decentral.")
+
+
+def _warn_of_separate_disks() -> None:
+    """Warn if hosts do not see the same folder, since such scripts save on rank 0 only. Collective."""
+    folder, rank = Path.cwd(), dist.get_rank()
+    disks = len(find_writers(folder, rank, gather_world))
+    # A read-only folder looks separate to every process, and holds no checkpoint.
+    if disks > 1 and rank == 0 and os.access(folder, os.W_OK):
+        launch.warn_once(
+            f"The hosts do not share {str(folder)!r}. Before you resume, copy the script's checkpoint to "
+            "every host: one that finds none may start over, and its model would drift from the others."
+        )
 
 
 class _HookSlot:
@@ -91,6 +106,7 @@ class PlainDDP:
             )
         hosts = None if run.hosts is None else launch.host_numbers(run.hosts, workers)
         check_same("the averaging and hosts", gather_world(f"{run.averaging}, {hosts}"))
+        _warn_of_separate_disks()
         handler = AllReduceHandler(SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb))
         return handler, RunReport(handler, run)
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import torch.distributed as dist
 from accelerate import Accelerator, PartialState
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch import nn
@@ -55,7 +56,7 @@ class Patches:
             wrap(loader, "__iter__", self._iterate)
         self._ddp = PlainDDP(flags)
         self._hub_variables = _hub_variables()
-        register_optimizer_step_post_hook(lambda *_: self._check_used())
+        register_optimizer_step_post_hook(lambda *_: self._after_step())
 
     def finish(self) -> None:
         """Print the report; warn about settings that had no effect, and weights that were never averaged."""
@@ -152,6 +153,17 @@ class Patches:
             launch.warn_once(
                 f"The script set {', '.join(late)} after hf_decentral had imported transformers, which may "
                 "ignore that. Set it in the shell, or before the script's first import of a library."
+            )
+
+    def _after_step(self) -> None:
+        if self._checked:
+            return
+        self._check_used()
+        workers = int(os.environ.get("WORLD_SIZE") or 1)
+        if workers > 1 and not dist.is_initialized():
+            launch.warn_once(
+                f"The {workers} workers do not train together: the script has created no process group, so "
+                "each trains a model of its own."
             )
 
     def _check_used(self) -> None:

@@ -65,6 +65,7 @@ def test_a_stock_trainer_script_trains_stops_and_resumes_on_two_disks(two):
     other.process.send_signal(signal.SIGINT)
     assert (first.end(), other.end()) == (130, 130), first.output
     assert "2 workers on 2 hosts" in first.output and "int4" in first.output
+    assert "no new checkpoint" not in first.output + other.output
     (name,) = {path.name for folder in two.folders for path in folder.glob("runs/first/checkpoint-*")}
     saved = int(name.removeprefix("checkpoint-"))
 
@@ -148,6 +149,38 @@ def test_a_failure_ends_all_and_is_shown_everywhere_as_text(two):
         verdict = launcher.output.partition("The run has failed.")[2]
         assert f"({two.address(0)}), worker 1 exited with status 1" in verdict
         assert verdict.endswith("ValueError: [bold]row 7\\x07 is broken\n")
+
+
+LEAVES_EARLY = """
+import os, time
+while os.environ["RANK"] == "0":
+    if os.path.exists("notice"):
+        raise RuntimeError("Connection closed by peer")
+    time.sleep(0.02)
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("ending", ["signal", "error"])
+def test_a_worker_that_exits_early_is_named(two, ending):
+    two.write("early.py", LEAVES_EARLY)
+    code = (
+        "from hf_decentral.cli import main; from hf_decentral.launch import supervisor\n"
+        "supervisor._EARLY_SECONDS = 0; supervisor._CAUSE_SECONDS = 0; main()"
+    )
+    launch = [two.python, "-c", code, "launch"]
+    first = two.start(0, [*launch, "--machines=2", "--allow-different=versions", "early.py"])
+    other = two.start(1, [*launch, *first.join_line().split()])
+    first.expect("worker 1 exited with status 0, and others still run")
+    if ending == "error":
+        (two.folders[0] / "notice").touch()
+        assert (first.end(), other.end()) == (1, 1)
+        for launcher in (first, other):
+            assert f"({two.address(1)}), worker 1 exited with status 0 while the others" in launcher.output
+    else:
+        first.process.terminate()
+        assert (first.end(), other.end()) == (143, 143)
+        assert "did not handle the signal: expect no new checkpoint" in first.output
 
 
 def test_signals_on_both_machines_reach_each_worker_once_and_a_slow_save_is_awaited(two):

@@ -65,6 +65,10 @@ def typed(monkeypatch, capsys, tmp_path):
         ("--machines 2 trian.py", "There is no file 'trian.py'"),
         ("--machines 2 -m json.absent", "There is no module 'json.absent'"),
         ("--machines 2 trl sft", "-m trl.scripts.sft"),
+        ("--machines 2 -m llamafactory.cli train a.yaml", "-m llamafactory.launcher"),
+        ("--machines 2 -m torch.distributed.run train.py", "with no launcher before it"),
+        ("--machines 2 venv/bin/accelerate launch train.py", "with no launcher before it"),
+        ("--machines 2 -m email", "'email' is a package without a __main__"),
         ("--machines 2 sh train.py", "it is a command"),
         ("--machines 2 --topology rnig train.py", "Did you mean 'ring'?"),
         ("--machines 2 --set acum=8 train.py", "Did you mean 'accum'?"),
@@ -87,6 +91,17 @@ def test_help_says_where_to_start_and_version_names_what_is_compared(typed):
     assert "<bool>" not in output + typed("launch --help")[1]
     code, output = typed("--version")
     assert code == 0 and f"torch {torch.__version__.partition('+')[0]}" in output
+
+
+def test_a_folder_does_not_hide_the_installed_package_of_its_name(typed, tmp_path):
+    (tmp_path / "wsgiref").mkdir()  # as a clone of trl does
+    code, output = typed("launch --machines 1 --address 127.0.0.1 --dry-run -m wsgiref.simple_server")
+    assert code == 0 and "hf_decentral.run -m wsgiref.simple_server" in output
+
+
+def test_a_flag_of_the_launcher_after_the_script_is_pointed_out(typed):
+    code, output = typed("launch --machines 3 --address 127.0.0.1 --dry-run train.py --port 1 --elastic")
+    assert code == 0 and output.count("goes to the script") == output.count("--elastic goes to") == 1
 
 
 def test_a_dry_run_with_elastic_names_the_lighthouse_and_the_slots(typed):
@@ -164,7 +179,7 @@ def test_configuration_files_are_compared_but_not_their_line_endings(monkeypatch
     programs = []
     for content in (b"lr: 1\n", b"lr: 1\r\n", b"lr: 2\n"):
         (tmp_path / "sft.yaml").write_bytes(content)
-        programs.append(describe_program(Options(["train.py", "--config=sft.yaml"], machines=2), {}))
+        programs.append(describe_program(Options(["train.py", "--config=sft.yaml"], machines=2)))
     first = replace(FIRST, program=programs[0])
     offer = replace(OFFER, allowed=["versions"])
     assert not problems(replace(OTHER, program=programs[1]), offer, first)
@@ -215,6 +230,14 @@ def test_the_cause_is_preferred_to_its_consequences():
     consequence = Failure("a", "", "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer")
     assert find_cause([consequence, cause]) is cause and find_cause([consequence]) is None
     assert "memory" in Exit("worker 0", -9, "").describe()
+
+
+def test_an_error_is_shown_without_the_frames_that_run_the_script():
+    runner = (
+        '  File "<frozen runpy>", line 8\n  File "/lib/hf_decentral/run/__init__.py", line 9\n    exec()\n'
+    )
+    start, own = "Traceback (most recent call last):\n", '  File "train.py", line 1\n    x[1]\nKeyError: 1'
+    assert Exit("worker 0", 1, start + runner + own).excerpt() == start + own
 
 
 def test_one_machine_runs_on_a_terminal_with_all_its_cores(tmp_path):

@@ -1,6 +1,7 @@
 """Scripts that wrap their model in DistributedDataParallel, with neither Accelerate nor the Trainer."""
 
 import subprocess
+import sys
 
 import torch
 
@@ -44,8 +45,8 @@ dist.destroy_process_group()
 """
 
 
-def launch(folder, **variables):
-    (folder / "train.py").write_text(SCRIPT)
+def launch(folder, script=SCRIPT, **variables):
+    (folder / "train.py").write_text(script)
     words, variables = [*torchrun(2), "train.py"], environment(DECENTRAL_HOSTS="1,1", **variables)
     return subprocess.run(words, cwd=folder, env=variables, capture_output=True, text=True, timeout=200)
 
@@ -60,6 +61,35 @@ def test_gradients_are_quantized_unless_the_script_has_its_own_hook(tmp_path):
     assert 0 < (ours["weight"] - exact["weight"]).abs().max() < 0.01
     assert ours["loss"] < 0.1  # from about 1
     assert ended.stderr.count("its own communication hook") == 1 and "was not used" not in ended.stderr
+    assert "do not share" not in ended.stderr and "do not train together" not in ended.stderr
+
+
+WARNED = """
+import os, torch
+os.chdir(os.environ["RANK"])
+model = torch.nn.Linear(2, 2)
+torch.optim.SGD(model.parameters()).step()
+torch.distributed.init_process_group("gloo")
+torch.nn.parallel.DistributedDataParallel(model)
+torch.distributed.destroy_process_group()
+"""
+
+
+def test_training_alone_and_separate_disks_are_pointed_out(tmp_path):
+    for rank in "01":
+        (tmp_path / rank).mkdir()
+    ended = launch(tmp_path, WARNED, DECENTRAL_AVERAGING="int4")
+    assert ended.returncode == 0, ended.stderr
+    assert ended.stderr.count("The 2 workers do not train together") == 1
+    assert ended.stderr.count("copy the script's checkpoint to every host") == 1
+    assert not list(tmp_path.glob("[01]/*"))
+
+
+def test_a_ctrl_c_that_saved_nothing_is_pointed_out(tmp_path):
+    (tmp_path / "train.py").write_text("raise KeyboardInterrupt")
+    words = [sys.executable, "-m", "hf_decentral.run", "train.py"]
+    ended = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    assert ended.returncode == 130 and "expect no new checkpoint" in ended.stderr
 
 
 def test_gossip_is_refused(tmp_path):
