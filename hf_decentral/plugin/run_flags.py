@@ -55,10 +55,7 @@ class Flags:
         """Apply the flags that the script has not declared by now, and return all that apply."""
         self._leave_declared()
         flags = self._unclaimed
-        # A script may parse a generic name such as --order without argparse, so one must clearly be ours.
-        ours = {"topology", "averaging", "lighthouse"} & flags.keys()
-        ours |= {"slot"} & flags.keys() if "lighthouse" in settings.named() else set()
-        if ours or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS:
+        if _one_is_clearly_ours(flags):
             launch.warn_once(f"The script does not declare {_shown(flags)}; hf_decentral takes it.")
             self.applied, self._unclaimed = flags | self.applied, {}
             self._export()
@@ -77,6 +74,21 @@ class Flags:
     def _export(self) -> None:
         for name in self.applied.keys() & settings.NAMES:
             os.environ[f"DECENTRAL_{name.upper()}"] = self.applied[name]
+
+
+def are_ours(words: Sequence[str]) -> bool:
+    """Return whether these arguments are nothing but flags that :class:`Flags` applies, with their values."""
+    parts = [part for word in words for part in (word.split("=", 1) if word.startswith("--") else [word])]
+    flags = dict(zip(parts[::2], parts[1::2], strict=False))
+    known = len(parts) % 2 == 0 and all(flag.startswith("--") and _name(flag) in NAMES for flag in flags)
+    return known and _one_is_clearly_ours({_name(flag): value for flag, value in flags.items()})
+
+
+def _one_is_clearly_ours(flags: Mapping[str, str]) -> bool:
+    """Tell our flags from a generic name such as --order, which a script may parse without argparse."""
+    ours = {"topology", "averaging", "lighthouse"} & flags.keys()
+    ours |= {"slot"} & flags.keys() if "lighthouse" in settings.named() else set()
+    return bool(ours) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS
 
 
 def _shown(flags: Mapping[str, str]) -> str:

@@ -6,7 +6,7 @@ A worker of torchrun or accelerate launch gets here by itself if its launch file
 names a topology, averaging or algorithm. If nothing names a topology, a stock optimizer keeps All-Reduce.
 
 --optim and the settings (--topology, --averaging, --hosts, ...) may also come before SCRIPT. Put them there
-if the script rejects flags that it does not know.
+if the script has flags of the same names, or rejects them.
 """
 
 from __future__ import annotations
@@ -65,6 +65,17 @@ def exchange() -> None:
         setattr(package, name, getattr(ours, f"Decentralized{name}"))
 
 
+def _parse_leniently(original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
+    """Parse a script's arguments, and accept flags that it does not know if they are all ours."""
+    parsed, unknown = parser.parse_known_args(*args, **kwargs)
+    if unknown:
+        from hf_decentral.plugin.run_flags import are_ours
+
+        if not are_ours(unknown):
+            return original(parser, *args, **kwargs)  # reports them
+    return parsed
+
+
 @contextmanager
 def _patched(options: Mapping[str, str], script_args: Sequence[str], folder: Path | None) -> Iterator[None]:
     """Patch torch, Accelerate and transformers; after a success, report settings that were not used.
@@ -89,6 +100,7 @@ def _patched(options: Mapping[str, str], script_args: Sequence[str], folder: Pat
 
     mark_running()
     wrap(argparse.ArgumentParser, "parse_known_args", record)
+    wrap(argparse.ArgumentParser, "parse_args", _parse_leniently)
     if folder is None:
         patch()
     else:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableMapping
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 from accelerate import Accelerator, PartialState
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
+from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -29,6 +30,7 @@ from hf_decentral.plugin.run_flags import Flags
 from hf_decentral.plugin.unmodified import UnmodifiedLoopPlugin
 from hf_decentral.run.ddp import PlainDDP
 from hf_decentral.run.methods import Method, wrap
+from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
 from hf_decentral.timing.candidates import PLAIN
 from hf_decentral.trainer.arguments import DecentralizedArguments
 
@@ -43,6 +45,7 @@ class Patches:
     def __init__(self, flags: Flags) -> None:
         self._flags = flags
         self._seen: weakref.WeakSet[Accelerator] = weakref.WeakSet()
+        self._converting: MutableMapping[Accelerator, settings.Settings] = weakref.WeakKeyDictionary()
         self._plugins: list[weakref.ref[UnmodifiedLoopPlugin]] = []
         self._latest: UnmodifiedLoopPlugin | None = None
         self._checked = False
@@ -87,15 +90,24 @@ class Patches:
             elif self._attach(accelerator):
                 # Attaching has replaced the method on this instance.
                 return getattr(accelerator, original.__name__)(*args, **kwargs)
+        for item in (*args, *kwargs.values()) if accelerator in self._converting else ():
+            if isinstance(item, Optimizer) and not isinstance(item, AcceleratedOptimizer):
+                convert_to_accumadam(item, self._converting[accelerator])
         return original(accelerator, *args, **kwargs)
 
     def _attach(self, accelerator: Accelerator) -> bool:
-        self._check_optim(self._flags.apply())
+        flags = self._flags.apply()
         if alive() and not self._plugins and not self._has_training_args:
+            self._check_optim(flags)
             self._checked = False  # the script has called decentralize() itself
             return False
         plugin = UnmodifiedLoopPlugin()
-        run = plugin.settings = settings.allreduce_by_default(plugin.settings)
+        if converts := flags.get("optim", "").lower() in CONVERTIBLE:
+            self._converting[accelerator] = plugin.settings
+        else:
+            self._check_optim(flags)
+            plugin.settings = settings.allreduce_by_default(plugin.settings)
+        run = plugin.settings
         if run.lighthouse:
             raise loop_without_steps()
         if not plugin.gossips and plugin.averaging == PLAIN:
@@ -110,7 +122,7 @@ class Patches:
                 "outer momentum) restarts whenever all replicas are averaged. To run it as published, "
                 "attach DecentralizedPlugin in the script and use plugin.optimizer()."
             )
-        if run.fixed("accum") or run.fixed("horizon"):
+        if not converts and (run.fixed("accum") or run.fixed("horizon")):
             launch.warn_once("accum and horizon have no effect: the script builds its own optimizer.")
         plugin.attach(accelerator)
         if not self._plugins:
@@ -144,8 +156,8 @@ class Patches:
     def _check_optim(self, flags: dict[str, str]) -> None:
         if "optim" in flags and not self._has_training_args:
             launch.warn_once(
-                f"--optim {flags['optim']} has no effect: it applies to a Trainer, but the script builds its "
-                "own optimizer. Build hf_decentral.AccumAdam or another optimizer there instead."
+                f"--optim {flags['optim']} has no effect: the script builds its own optimizer. Only "
+                "accumadam and accumadamw replace it, in an unmodified Accelerate loop."
             )
 
     def _check_variables(self) -> None:

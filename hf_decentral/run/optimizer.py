@@ -1,0 +1,74 @@
+"""Apply ``--optim accumadam`` to the optimizer that an Accelerate loop has built."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from types import MethodType
+from typing import Any
+
+import torch
+from torch.optim import Adam, AdamW, Optimizer
+
+from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
+from hf_decentral.plugin import launch
+from hf_decentral.plugin.settings import Settings
+
+CONVERTIBLE = ("accumadam", "accumadamw")
+_UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
+
+
+def convert_to_accumadam(optimizer: Optimizer, run: Settings) -> None:
+    """Turn Adam into AccumAdam, or AdamW into AccumAdamW, and say so; warn about any other optimizer.
+
+    The object stays, since the script and its scheduler hold it. So do its rates, betas and weight decay.
+    """
+    name, groups = type(optimizer).__name__, optimizer.param_groups
+    if isinstance(optimizer, AccumAdam):
+        return
+    options = [option for option in _UNSUPPORTED if any(group.get(option) for group in groups)]
+    if "step" in vars(optimizer) and not hasattr(optimizer.step, "_wrapped_by_lr_sched"):
+        options.append("a replaced step()")
+    if type(optimizer) not in (Adam, AdamW) or options:
+        given = " with ".join([name, *options[:1]])
+        launch.warn_once(f"--optim has no effect on the script's {given}: only Adam and AdamW are converted.")
+        return
+    decoupled = isinstance(optimizer, AdamW) or optimizer.defaults.get("decoupled_weight_decay")
+    optimizer.__class__ = AccumAdamW if decoupled else AccumAdam
+    optimizer._patch_step_function()  # torch adds the step hooks to a class when it is first constructed
+    vars(optimizer).pop("_step_supports_amp_scaling", None)  # of fused=True
+    window = {"accum": run.accum, "horizon": run.horizon}
+    optimizer.defaults.update(window, fused=None)
+    for group in groups if not optimizer.state else ():
+        group.update(window, fused=None)
+    _accept_adam_state(optimizer)
+    optimizer.register_load_state_dict_post_hook(_accept_adam_state)
+    if "step" in vars(optimizer):
+        _rebind_step(optimizer)
+    launch.warn_once(
+        f"The script's {name} trains as {type(optimizer).__name__}, with its own hyperparameters."
+    )
+
+
+def _accept_adam_state(optimizer: Optimizer) -> None:
+    """Continue from Adam's state with windows of one step, with which AccumAdam is Adam."""
+    for group in optimizer.param_groups:
+        if "accum" not in group:
+            launch.warn_once("The optimizer's state is Adam's, so training continues as Adam (accum=1).")
+            group.update(accum=1, horizon="windows", fused=None)
+    for parameter, state in optimizer.state.items():
+        if state and "accum_grad" not in state:
+            state.update(accum_grad=torch.zeros_like(parameter), step=state["step"].cpu().long())
+
+
+def _rebind_step(optimizer: Optimizer) -> None:
+    """Replace the wrapper with which a scheduler notes steps: it still calls Adam's method."""
+    step: Callable[..., Any] = type(optimizer).step
+
+    @wraps(step)
+    def noted(self: Any, *args: Any, **kwargs: Any) -> Any:
+        self._opt_called = True
+        return step(self, *args, **kwargs)
+
+    vars(noted)["_wrapped_by_lr_sched"] = True
+    vars(optimizer)["step"] = MethodType(noted, optimizer)

@@ -1,0 +1,109 @@
+"""``--optim accumadam`` for an Accelerate loop that builds its own optimizer."""
+
+import copy
+import subprocess
+import warnings
+
+import pytest
+import torch
+
+from hf_decentral import AccumAdam, AccumAdamW
+from hf_decentral.plugin.run_flags import are_ours
+from hf_decentral.plugin.settings import Settings
+from hf_decentral.run.optimizer import convert_to_accumadam
+from tests.scripts.launches import accelerate, environment
+
+
+def start(kind, **options):
+    weight = torch.nn.Parameter(torch.linspace(-1, 1, 5, dtype=torch.float64))
+    optimizer = kind([weight], lr=0.1, betas=(0.8, 0.9), weight_decay=0.05, **options)
+    return weight, optimizer, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+
+
+def train(weight, optimizer, scheduler, steps=7):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")  # such as the scheduler's about a step() that was replaced
+        for _ in range(steps):
+            weight.grad = weight.detach().cos()
+            optimizer.step()
+            scheduler.step()
+    return weight
+
+
+@pytest.mark.parametrize(
+    ("stock", "options", "ours"),
+    [(torch.optim.Adam, {}, AccumAdam), (torch.optim.AdamW, {"fused": True}, AccumAdamW)],
+)
+def test_a_converted_optimizer_trains_like_one_that_was_built(stock, options, ours):
+    converted = start(stock, **options)
+    convert_to_accumadam(converted[1], Settings(accum=3))
+    assert torch.equal(train(*converted), train(*start(ours, accum=3)))
+
+
+def test_a_checkpoint_of_adam_continues_as_adam(caplog):
+    stock, resumed = start(torch.optim.AdamW), start(torch.optim.AdamW)
+    resumed[0].data.copy_(train(*stock))
+    convert_to_accumadam(resumed[1], Settings())
+    resumed[1].load_state_dict(copy.deepcopy(stock[1].state_dict()))
+    torch.testing.assert_close(train(*resumed), train(*stock), rtol=0, atol=1e-12)
+    assert "accum=1" in caplog.text
+
+
+def test_another_optimizer_stays_with_a_warning(caplog):
+    _, optimizer, _ = start(torch.optim.Adam, amsgrad=True)
+    convert_to_accumadam(optimizer, Settings())
+    assert type(optimizer) is torch.optim.Adam and "amsgrad" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("words", "ours"),
+    [
+        ("--optim accumadam --accum=2", True),
+        ("--optim accumadam --typo 1", False),
+        ("--order 3", False),
+        ("--optim", False),
+    ],
+)
+def test_which_unknown_flags_a_script_is_spared(words, ours):
+    assert are_ours(words.split()) == ours
+
+
+LOOP = """
+import argparse
+import torch
+from accelerate import Accelerator
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--lr", type=float)
+args = parser.parse_args()
+accelerator = Accelerator()
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr)
+scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer, 1.0)
+loader = torch.utils.data.DataLoader(torch.randn(400, 4), batch_size=4)
+model, optimizer, scheduler, loader = accelerator.prepare(model, optimizer, scheduler, loader)
+for x in loader:
+    loss = (model(x) - 1).square().mean()
+    accelerator.backward(loss)
+    optimizer.step()
+    scheduler.step()
+    optimizer.zero_grad()
+accelerator.print(type(optimizer.optimizer).__name__, optimizer.param_groups[0]["accum"], loss.item())
+"""
+
+
+def test_a_loop_with_its_own_flags_under_the_launch_file(tmp_path):
+    (tmp_path / "loop.py").write_text(LOOP)
+    words = [
+        *accelerate("decentralized_aer.yaml", 2),
+        "loop.py",
+        "--lr=0.05",
+        "--optim",
+        "accumadam",
+        "--accum=2",
+    ]
+    ended = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr
+    name, accum, loss = ended.stdout.split()
+    assert (name, accum) == ("AccumAdamW", "2") and float(loss) < 0.1
+    assert "gossip on aer" in ended.stderr and "no effect" not in ended.stderr
