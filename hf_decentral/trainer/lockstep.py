@@ -100,7 +100,9 @@ class AgreedCallbacks(CallbackHandler):
         if event == "on_train_begin":
             self._events = frozenset().union(*self._gather(self._own_events()))
             self._held = set()
-        with self._consensus() if event == "on_save" and self._meeting else nullcontext():
+        # The mean costs an All-Reduce of the weights, so it is taken only for a callback that can see it.
+        shows_mean = event == "on_save" and self._meeting and any(self._gather(self._handles_saves()))
+        with self._consensus() if shows_mean else nullcontext():
             control = super().call_event(event, args, state, control, **kwargs)
         if event == "on_epoch_end" and state.global_step >= state.max_steps:
             control.should_training_stop = True  # a finished run was resumed, on a stream: no step is left
@@ -112,6 +114,10 @@ class AgreedCallbacks(CallbackHandler):
         if event in self._events and (self._meeting or event not in _ONLY_WHILE_TOGETHER):
             self._agree(control)
         return control
+
+    def _handles_saves(self) -> bool:
+        methods = (getattr(callback.on_save, "__func__", None) for callback in self.callbacks)
+        return any(method is not TrainerCallback.on_save for method in methods)
 
     def _agree(self, control: Any) -> None:
         wishes = {flag for flag in _FLAGS if getattr(control, flag)} | self._held

@@ -165,7 +165,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
         """As stock; bytes and waiting count from here, where the optimizer, new or kept, is ready."""
-        if self.args.ddp_find_unused_parameters is None and self.plugin.processes > 1:
+        if self.args.ddp_find_unused_parameters is None and torch.distributed.is_initialized():
             silence_unused_parameters_warning()
         prepared = super()._prepare_for_training(*args, **kwargs)
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
@@ -325,7 +325,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         if not self._agreed:  # first, since the calls below depend on the settings
             self.plugin.check_agreement()
             self._agreed = True
-        gather = (lambda value: [value]) if self._is_stock else self._gather_for("train()")
+        gather = self.plugin.gather if self._is_stock else self._gather_for("train()")
         data.begin_alike(self.args, self.train_dataset, gather)
         self._find_disks()
         if self.model_init is not None:
