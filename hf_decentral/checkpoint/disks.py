@@ -38,13 +38,14 @@ def find_writers(folder: Path, rank: int, gather: Gather) -> list[int]:
 
 
 @cache
-def announce_disks(folder: str, disks: int) -> None:
+def announce_disks(folder: str, disks: int, on_each_host: bool = False) -> None:
     """Say once where checkpoints and the final model go, if there are several disks."""
     if disks > 1:
+        where = "on every host" if on_each_host else f"by worker 0, on {socket.gethostname()}"
         logger.warning(
             "The hosts do not share %r, so each of the %d disks gets its own part of every checkpoint; "
-            "resuming needs them all. The final model is saved by worker 0, on %s.",
-            *(folder, disks, socket.gethostname()),
+            "resuming needs them all. The final model is saved %s.",
+            *(folder, disks, where),
         )
 
 

@@ -110,10 +110,10 @@ class AllReduceHandler(SyncHandler):
 
     def read_counters(self) -> Counters:
         """Add the gradients; unless they are quantized, as a ring All-Reduce sends them."""
-        sent, waited, share = super().read_counters()
+        sent, waited, share, averaged = super().read_counters()
         coded = self.coded
         sent += share * self._gradient_bytes + sum(own.bytes_to(self.tally.remote or ()) for own in coded)
-        return Counters(sent, waited if coded or self._times_ddp else None, share)
+        return Counters(sent, waited if coded or self._times_ddp else None, share, averaged)
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Count the gradients of its steps."""

@@ -166,10 +166,12 @@ class SyncHandler:
         """Return what this process has sent to the tally's remote workers, and how long it has waited."""
         remote, workers = self.tally.remote or (), self.config.workers
         every = (self._transport, *(handle.transport for handle in self.handles))
-        sent = sum(own.sent_to[k] for own in every if isinstance(own, Processes) for k in remote)
+        transports = [own for own in every if isinstance(own, Processes)]
+        averaged = sum(own.averaged_to[k] for own in transports for k in remote)
+        sent = averaged + sum(own.sent_to[k] for own in transports for k in remote)
         waited = self.waited_seconds + self.stopwatch.seconds
         waited += 0.0 if self._transport is None else self._transport.waited_seconds
-        return Counters(sent, waited, ring_share(workers) if self.tally.ring_leaves else 0.0)
+        return Counters(sent, waited, ring_share(workers) if self.tally.ring_leaves else 0.0, averaged)
 
     def timing_waits(self) -> AbstractContextManager[None]:
         """Return a context whose time the report counts as waiting."""

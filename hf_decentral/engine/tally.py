@@ -27,11 +27,13 @@ class Counters(NamedTuple):
         sent_bytes: to the remote workers, so far.
         waited_seconds: so far; None if that cannot be measured.
         ddp_share: the multiple of its gradients that this process would send to remote workers under DDP.
+        averaged_bytes: the part of ``sent_bytes`` that served to take the mean of all replicas.
     """
 
     sent_bytes: float
     waited_seconds: float | None
     ddp_share: float
+    averaged_bytes: float = 0.0
 
 
 @dataclass
@@ -44,6 +46,7 @@ class Totals:
     sent_bytes: float = 0.0
     ddp_bytes: float = 0.0
     compute_seconds: float = 0.0
+    averaged_bytes: float = 0.0
 
 
 @dataclass
@@ -112,6 +115,7 @@ class Tally:
         seconds, before = now - last[0], last[1]
         totals.seconds += seconds
         totals.sent_bytes += counters.sent_bytes - before.sent_bytes
+        totals.averaged_bytes += counters.averaged_bytes - before.averaged_bytes
         totals.ddp_bytes += ddp_bytes
         if counters.waited_seconds is None or before.waited_seconds is None or totals.waited_seconds is None:
             totals.waited_seconds = None

@@ -13,10 +13,11 @@ from hf_decentral.transport.link_test import Link
 KEY_PREFIX = "sync_"
 _BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
 _NOTICEABLE = 1.1  # a smaller ratio of two times is called level
+_WORTH_A_LINE = 0.05  # of the bytes sent
 
 
 @dataclass(frozen=True)
-class Measured:
+class RunSummary:
     """What is known of a run at its end.
 
     Attributes:
@@ -40,23 +41,25 @@ class Measured:
     is_complete: bool = True
 
 
-def compute_figures(run: Measured) -> dict[str, float]:
+def compute_figures(run: RunSummary) -> dict[str, float]:
     """Return the figures for trackers, without those that cannot be known."""
     processes = [totals for unit in run.totals for totals in unit if totals.steps > 1]
     figures: dict[str, float] = {} if run.faults is None else asdict(run.faults)
     if run.link is not None:
-        figures["link_mbit_min" if run.link.is_bound else "link_mbit"] = run.link.bits_per_second / 1e6
+        figures["link_mbit_min" if run.link.is_lower_bound else "link_mbit"] = run.link.bits_per_second / 1e6
     if processes:
         figures["step_seconds"] = fmean(t.seconds / (t.steps - 1) for t in processes)
     if processes and run.is_complete:
         figures["bytes_per_step"] = sum(t.sent_bytes / (t.steps - 1) for t in processes) / len(run.totals)
         figures["ddp_bytes_per_step"] = sum(t.ddp_bytes / (t.steps - 1) for t in processes) / len(run.totals)
+        if averaged := sum(t.averaged_bytes / (t.steps - 1) for t in processes) / len(run.totals):
+            figures["averaged_bytes_per_step"] = averaged
     if processes and all(t.waited_seconds is not None for t in processes):
         figures["wait_share"] = fmean(min(1.0, (t.waited_seconds or 0.0) / t.seconds) for t in processes)
     if "wait_share" in figures and run.is_complete:
         figures |= _find_slowest(run.compute_seconds)
         if run.link is not None and not run.is_ddp:
-            figures |= _estimate_ddp(run, run.link, processes, figures["ddp_bytes_per_step"])
+            figures |= _estimate_ddp(run, run.link, processes, figures)
     return {KEY_PREFIX + name: value for name, value in figures.items()}
 
 
@@ -67,16 +70,26 @@ def _find_slowest(seconds: Mapping[int, float]) -> dict[str, float]:
     return {"slowest": slowest, "slowest_factor": seconds[slowest] / min(seconds.values())}
 
 
-def _estimate_ddp(run: Measured, link: Link, processes: Sequence[Totals], size: float) -> dict[str, float]:
-    """Bound DDP's step: the slowest worker's time, and a transfer that backward hides fully or not at all."""
+def _estimate_ddp(
+    run: RunSummary, link: Link, processes: Sequence[Totals], figures: Mapping[str, float]
+) -> dict[str, float]:
+    """Return the least and the most time that a step of DDP would take.
+
+    At best, backward hides the transfer and DDP waits for nothing else. At worst it hides none, and DDP also
+    has the waits that this run's bytes do not explain: latency, uneven steps, evaluations and checkpoints.
+    """
     busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in processes)
     busy = max([busy, *run.compute_seconds.values()]) if run.faults else busy  # only this host's totals then
-    transfer = 8 * size / link.bits_per_second
-    exposed = 0.0 if link.is_bound else max(0.0, transfer - _BACKWARD_SHARE * busy)
-    return {"ddp_step_seconds_min": busy + exposed, "ddp_step_seconds_max": busy + transfer}
+    transfer = 8 * figures["ddp_bytes_per_step"] / link.bits_per_second
+    own_transfer = 8 * figures["bytes_per_step"] / link.bits_per_second
+    if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
+        own_transfer = min(own_transfer, transfer)
+    exposed = 0.0 if link.is_lower_bound else max(0.0, transfer - _BACKWARD_SHARE * busy)
+    longest = max(busy, figures["step_seconds"] - own_transfer) + transfer
+    return {"ddp_step_seconds_min": busy + exposed, "ddp_step_seconds_max": longest}
 
 
-def write_lines(run: Measured, figures: Mapping[str, float]) -> str:
+def format_report(run: RunSummary, figures: Mapping[str, float]) -> str:
     """Return the report for people."""
     known = {name.removeprefix(KEY_PREFIX): value for name, value in figures.items()}
     steps = max(totals.steps for unit in run.totals for totals in unit)
@@ -84,6 +97,7 @@ def write_lines(run: Measured, figures: Mapping[str, float]) -> str:
         return f"{PREFIX} one step is too few for a report."
     rows = {
         "sent": _describe_bytes(run, known),
+        "of which": _describe_averaged(known),
         "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
         "link": _describe_link(run.link),
         "slowest": _describe_slowest(run, known),
@@ -94,7 +108,7 @@ def write_lines(run: Measured, figures: Mapping[str, float]) -> str:
     return "\n".join([head, *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
 
 
-def _describe_bytes(run: Measured, known: Mapping[str, float]) -> str:
+def _describe_bytes(run: RunSummary, known: Mapping[str, float]) -> str:
     if "bytes_per_step" not in known:
         return ""
     sent, ddp = known["bytes_per_step"], known["ddp_bytes_per_step"]
@@ -107,13 +121,21 @@ def _describe_bytes(run: Measured, known: Mapping[str, float]) -> str:
     return f"{text}; DDP sends {_scaled(ddp, 'B')}, {ratio}"
 
 
+def _describe_averaged(known: Mapping[str, float]) -> str:
+    averaged = known.get("averaged_bytes_per_step", 0.0)
+    if averaged <= _WORTH_A_LINE * known.get("bytes_per_step", 0.0):
+        return ""
+    return f"{_scaled(averaged, 'B')} to average all replicas, as for evaluations and checkpoints"
+
+
 def _describe_link(link: Link | None) -> str:
     if link is None:
         return ""
-    return f"{'at least ' * link.is_bound}{_scaled(link.bits_per_second, 'bit/s')}, measured before training"
+    rate = _scaled(link.bits_per_second, "bit/s")
+    return f"{'at least ' * link.is_lower_bound}{rate}, measured before training"
 
 
-def _describe_slowest(run: Measured, known: Mapping[str, float]) -> str:
+def _describe_slowest(run: RunSummary, known: Mapping[str, float]) -> str:
     if "slowest" not in known:
         return ""
     if known["slowest_factor"] < _NOTICEABLE:

@@ -59,7 +59,7 @@ class PlainLoop:
             # One process alone may prepare a model for evaluation, which is then not wrapped.
             wrapped = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
             if (wrapped or accelerator.num_processes == 1 or not self._whole) and model not in handler.models:
-                self._report.start(model, accelerator.device, self._whole)
+                self._report.start(model, accelerator.device, launch.is_sharded(accelerator))
                 handler.prepare_model(model)
         for held in accelerator._optimizers:
             if held.optimizer not in handler.optimizers and self._whole:
@@ -80,16 +80,21 @@ class PlainLoop:
         end()
 
     def _all_arrive(self, name: str) -> bool:
-        """Return whether there are several hosts, and every process makes this call."""
-        if not (self._report.hosts > 1 and dist.is_initialized()):
-            return False
-        return self._rendezvous.all_arrive(f"{name}/{call_site()}", 0)
+        """Return whether every process makes this call."""
+        return dist.is_initialized() and self._rendezvous.all_arrive(f"{name}/{call_site()}", 0)
 
     def _save_state(self, save: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Save as stock, once on every disk."""
         accelerator, project = self._accelerator, self._accelerator.project_configuration
         automatic = project.automatic_checkpoint_naming
-        if not (automatic or output_dir is not None) or not self._all_arrive("save"):
+        if self._report.hosts == 1 or not (automatic or output_dir is not None):
+            return save(output_dir, *args, **kwargs)
+        if not self._all_arrive("save"):
+            launch.warn_once(
+                "Not all workers joined save_state() in time, so it saves as stock Accelerate does. Without "
+                "a shared disk the other hosts cannot resume from that: call it on all workers, after "
+                "accelerator.wait_for_everyone()."
+            )
             return save(output_dir, *args, **kwargs)
         folder = Path(project.project_dir, "checkpoints") if automatic else Path(output_dir)
         writers = find_writers(folder, accelerator.process_index, self._handler.gather)
@@ -97,9 +102,8 @@ class PlainLoop:
         if accelerator.is_main_process:
             announce_disks(str(folder if automatic else folder.parent), len(writers))
         elif automatic and project.total_limit is not None and accelerator.process_index in writers:
-            earlier = list(
-                numbered(folder, "checkpoint_").values()
-            )  # Accelerate deletes on the first host only
+            # Accelerate deletes on the first host only.
+            earlier = list(numbered(folder, "checkpoint_").values())
             for old in earlier[: max(0, len(earlier) + 1 - project.total_limit)]:
                 shutil.rmtree(old)
         given, project.save_on_each_node = project.save_on_each_node, accelerator.process_index in writers
@@ -110,7 +114,7 @@ class PlainLoop:
 
     def _check_folder(self, models: list[nn.Module], folder: str) -> None:
         """Refuse to load the last checkpoint of each host if they stopped at different ones."""
-        if self._all_arrive("load"):
+        if self._report.hosts > 1 and self._all_arrive("load"):
             name = Path(folder).name
             numbered_name = (
                 name if re.fullmatch(r"(checkpoint|step|epoch)[-_]?\d+", name) else "another folder"

@@ -31,7 +31,7 @@ from hf_decentral.engine.bucket import local
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.tally import Totals
 from hf_decentral.plugin import launch
-from hf_decentral.plugin.figures import Measured, compute_figures, write_lines
+from hf_decentral.plugin.figures import RunSummary, compute_figures, format_report
 from hf_decentral.plugin.settings import Settings
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link
@@ -69,27 +69,27 @@ class RunReport:
         self._store: Any = None
         self._result: tuple[Figures, str] | None = None
 
-    def start(self, model: nn.Module, device: torch.device, measures: bool = True) -> None:
+    def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
         """Print the start line and measure the link, at the first call; count steps from now. Collective.
 
         Args:
-            measures: False leaves out the report, for a run whose traffic the handler does not know.
+            sharding: what shards one model over all processes. Its traffic is unknown, so there is no report.
         """
         if not self._units and (handler := self._handler()) is not None:
-            self._begin(handler, model, device, measures)
+            self._begin(handler, model, device, sharding)
         if self._tally.remote is not None:
             atexit.unregister(_finish_at_exit)
             atexit.register(_finish_at_exit)
             _unfinished[self] = None
 
-    def _begin(self, handler: SyncHandler, model: nn.Module, device: torch.device, measures: bool) -> None:
+    def _begin(self, handler: SyncHandler, model: nn.Module, device: torch.device, sharding: str) -> None:
         size = sum(local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
         places, sizes, tokens = zip(*handler.gather((place(), size, uuid.uuid4().hex)), strict=True)
         workers, devices = handler.config.workers, len(places) // handler.config.workers
         hosts = list(handler.config.hosts or numbered(places[::devices]))
         self._rank = dist.get_rank() if len(places) > 1 else 0
         if self._rank == 0:
-            launch.say(describe_run(self._settings, workers, len(places), len(set(hosts))))
+            launch.say(describe_run(self._settings, workers, len(places), len(set(hosts)), sharding))
         if self._rank == 0 and self.remark:
             launch.say(self.remark)
         if self._settings.lighthouse:  # its handler measures the link, when the hosts have met
@@ -97,7 +97,7 @@ class RunReport:
             return
         self._unit, units = ("host", hosts) if len(set(hosts)) > 1 else ("worker", list(range(workers)))
         self._units = [unit for unit in units for _ in range(devices)]
-        if workers == 1 or not measures:
+        if workers == 1 or sharding:
             return
         for unit, (name, _) in zip(self._units, places, strict=True):
             self._names[unit] = f"host {unit} ({name})" if self._unit == "host" else f"worker {unit}"
@@ -133,7 +133,7 @@ class RunReport:
             with _never_failing():
                 if self._tally.totals().steps and (run := self._collect()) is not None:
                     figures = compute_figures(run)
-                    self._result = figures, write_lines(run, figures)
+                    self._result = figures, format_report(run, figures)
         return self._result[0]
 
     def finish(self, log: bool = True) -> Figures:
@@ -150,7 +150,7 @@ class RunReport:
         self.discard()
         return figures
 
-    def _collect(self) -> Measured | None:
+    def _collect(self) -> RunSummary | None:
         own, tally = self._tally.totals(), self._tally
         if self._settings.lighthouse:
             slot = self._settings.slot or 0
@@ -159,7 +159,7 @@ class RunReport:
             return (
                 None
                 if self._rank
-                else Measured("host", [[own]], seconds, names, tally.link, tally.faults, note)
+                else RunSummary("host", [[own]], seconds, names, tally.link, tally.faults, note)
             )
         self._round += 1
         if self._rank:
@@ -171,7 +171,7 @@ class RunReport:
         for rank, totals in everybody.items():
             by_unit.setdefault(self._units[rank], []).append(totals)
         seconds = {unit: max(t.compute_seconds for t in totals) for unit, totals in by_unit.items()}
-        run = Measured(
+        run = RunSummary(
             self._unit, list(by_unit.values()), seconds, self._names, tally.link, is_ddp=self._is_ddp
         )
         if not missing:

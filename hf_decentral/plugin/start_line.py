@@ -12,8 +12,13 @@ PREFIX = "hf-decentral:"
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
 
 
-def describe_run(run: Settings, workers: int, processes: int, hosts: int) -> str:
-    """Return the start line. With a lighthouse, ``workers`` are those of this host."""
+def describe_run(run: Settings, workers: int, processes: int, hosts: int, sharding: str = "") -> str:
+    """Return the start line.
+
+    Args:
+        workers: with a lighthouse, those of this host.
+        sharding: what shards one model over all processes, such as ``FSDP``.
+    """
     who = counted(workers, processes)
     if run.lighthouse:
         slots = run.slots or 1
@@ -25,7 +30,10 @@ def describe_run(run: Settings, workers: int, processes: int, hosts: int) -> str
     elif workers == 1:
         sentence = f"{who} trains alone"
     else:
-        sentence = f"{who} on {hosts} host{'s' * (hosts != 1)} {_describe_sync(run, hosts > 1)}"
+        how = _describe_sync(run, hosts > 1)
+        if sharding:
+            how = f"are synchronized by {sharding} alone, with no quantization or gossip"
+        sentence = f"{who} on {hosts} host{'s' * (hosts != 1)} {how}"
     changed = ", ".join(_list_changes(run))
     return f"{PREFIX} {sentence}." + (f" Settings: {changed}." if changed else "")
 

@@ -87,8 +87,8 @@ class Wrapping:
 
     def _begin(self, model: nn.Module) -> None:
         self._agree()
-        replicated = self._handler.config.mesh is not None or not is_sharded(self._accelerator)
-        self._report.start(model, self._accelerator.device, measures=replicated)
+        sharding = is_sharded(self._accelerator) if self._handler.config.mesh is None else ""
+        self._report.start(model, self._accelerator.device, sharding)
 
     @contextmanager
     def _sharding_inside(self) -> Iterator[None]:

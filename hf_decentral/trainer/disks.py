@@ -38,7 +38,7 @@ class SavesOnEachDisk(_Base):
         supported = not (plugin.handler.is_stock and launch.is_sharded(self.accelerator))
         self._writers = writers if supported else None
         if self.args.process_index == 0 and supported:
-            announce_disks(folder, len(writers))
+            announce_disks(folder, len(writers), self.args.save_on_each_node)
         elif self.args.process_index == 0 and len(writers) > 1:
             logger.warning(
                 "The hosts do not share %r. %s writes its own checkpoints, which may not resume without a "

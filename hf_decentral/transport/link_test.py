@@ -15,10 +15,10 @@ _RELIABLE_SECONDS = 0.05  # a shorter transfer shows the overheads of the hosts 
 
 
 class Link(NamedTuple):
-    """A rate in each direction; ``is_bound`` says that the link may well be faster."""
+    """A rate in each direction; ``is_lower_bound`` says that the link may well be faster."""
 
     bits_per_second: float
-    is_bound: bool
+    is_lower_bound: bool
 
 
 def ring_share(members: int) -> float:

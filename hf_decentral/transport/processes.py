@@ -95,7 +95,8 @@ class Processes:
         groups: the process groups to use, in the place of ``mesh``; None: new ones.
 
     Attributes:
-        sent_to: bytes for each worker; unlike ``sent_bytes``, also those of :meth:`average_`.
+        sent_to: the bytes of ``sent_bytes``, by the worker that received them.
+        averaged_to: the same for :meth:`average_`, which ``sent_bytes`` leaves out.
 
     Raises:
         ParameterError: a mesh that does not divide the processes into workers.
@@ -125,7 +126,7 @@ class Processes:
         self._buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
         self._counting = Lock()
         self.sent_bytes = 0.0
-        self.sent_to = [0.0] * self.workers
+        self.sent_to, self.averaged_to = [0.0] * self.workers, [0.0] * self.workers
 
     @property
     def waited_seconds(self) -> float:
@@ -177,7 +178,7 @@ class Processes:
         with self._waiter.naming(others, step):
             work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
         self._count(2 * (len(group) - 1) / len(group) * buffer.numel() * buffer.element_size())
-        self._count_ring(group, buffer)
+        self._count_ring(self.sent_to, group, buffer)
         answer = partial(mean, request, buffer, len(group))
         return Pending(request.round, cache(partial(self._wait, [(others, work)], step, payload)), answer)
 
@@ -219,10 +220,10 @@ class Processes:
         with self._counting:  # two threads begin exchanges
             self.sent_bytes += sent
 
-    def _count_ring(self, group: Sequence[int], tensor: Tensor) -> None:
+    def _count_ring(self, counts: list[float], group: Sequence[int], tensor: Tensor) -> None:
         following = group[(group.index(self.local[0]) + 1) % len(group)]
         with self._counting:
-            self.sent_to[following] += ring_share(len(group)) * tensor.nbytes
+            counts[following] += ring_share(len(group)) * tensor.nbytes
 
     def _post(self, step: int, bucket: int, phase: int, inbox: Mail, outbox: Mail) -> Waits:
         """Receives, then sends; vectors of no element, which both sides know to be such, do not travel."""
@@ -279,7 +280,7 @@ class Processes:
         """See :meth:`Transport.average_`; half precision is summed in float32."""
         total = tensor.to(torch.float32) if tensor.dtype in HALF else tensor
         self._call(dist.all_reduce, total)
-        self._count_ring(range(self.workers), total)
+        self._count_ring(self.averaged_to, range(self.workers), total)
         return tensor.copy_(total.div_(self.workers))
 
     def broadcast_(self, tensor: Tensor) -> Tensor:

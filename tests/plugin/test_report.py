@@ -19,11 +19,12 @@ from torch import nn
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.checkpoint.disks import announce_disks
 from hf_decentral.engine import reduction
 from hf_decentral.engine.tally import Faults, Totals
 from hf_decentral.errors import MismatchError
-from hf_decentral.plugin import report
-from hf_decentral.plugin.figures import Measured, compute_figures, write_lines
+from hf_decentral.plugin import plain_loop, report
+from hf_decentral.plugin.figures import RunSummary, compute_figures, format_report
 from hf_decentral.plugin.plain_loop import PlainLoop
 from hf_decentral.plugin.settings import resolve
 from hf_decentral.plugin.start_line import describe_run
@@ -54,6 +55,11 @@ GRADIENT_BYTES = 4 * 256 * 256
             "All-Reduce, in int2 between hosts. Settings: hosts=1,1.",
         ),
         (
+            {"topology": "allreduce"},
+            (4, 4, 2, "FSDP"),
+            "4 workers on 2 hosts are synchronized by FSDP alone, with no quantization or gossip.",
+        ),
+        (
             {**INT4, "lighthouse": "192.0.2.1:1", "slot": 1, "slots": 3},
             (1, 1, 1),
             "up to 3 hosts with 1 worker each average gradients by All-Reduce, in int4 between hosts. "
@@ -65,19 +71,22 @@ def test_the_start_line(settings, sizes, sentence):
     assert describe_run(resolve(settings, {}), *sizes) == f"hf-decentral: {sentence}"
 
 
-def lines(waited, link, **more):
+def lines(waited, link, sent=1.25e6, averaged=0.0, **more):
     """Steps of 1 s on two hosts, where DDP would send 8 Mbit."""
-    totals = Totals(11, 10.0, waited, 1.25e6, 1e7)
-    measured = Measured("host", [[totals]] * 2, {0: 0.3, 1: 0.6}, {0: "a", 1: "b"}, link, **more)
-    return write_lines(measured, compute_figures(measured))
+    totals = Totals(11, 10.0, waited, sent, 1e7, averaged_bytes=averaged)
+    measured = RunSummary("host", [[totals]] * 2, {0: 0.3, 1: 0.6}, {0: "a", 1: "b"}, link, **more)
+    return format_report(measured, compute_figures(measured))
 
 
 def test_the_verdict_claims_only_what_the_bounds_allow():
-    assert "3.2 s to 3.6 s on this link: this run's steps were 3.2 to 3.6 times" in lines(
+    assert "3.2 s to 3.62 s on this link: this run's steps were 3.2 to 3.6 times" in lines(
         4.0, Link(8e6 / 3, False)
     )
     assert "this run was not clearly faster" in lines(4.0, Link(8e6 / 3, True))
-    assert "this run was slower than DDP" in lines(4.0, Link(1e9, False))
+    assert "this run was slower than DDP" in lines(4.0, Link(4e7, False), sent=2e7)
+    assert "this run was not faster than DDP" in lines(4.0, Link(4e7, True), sent=2e7)
+    # 1 ms of transfer does not explain a wait of 400 ms, so DDP may have that wait too.
+    assert "600 ms to 1.01 s on this link: this run was not faster" in lines(4.0, Link(1e9, False))
     assert "this run was not faster than DDP" in lines(0.1, Link(1e9, False))
     text = lines(4.0, Link(1e9, True), faults=Faults(2, 1, 0, 12.0))
     for part in (
@@ -91,9 +100,19 @@ def test_the_verdict_claims_only_what_the_bounds_allow():
     assert "survived 2 host losses, 1 join; paused for 12 s" in text
 
 
+def test_the_bytes_of_evaluations_and_checkpoints_are_named():
+    assert "of which  50 kB to average all replicas" in lines(1.0, None, averaged=5e5)
+    assert "of which" not in lines(1.0, None, averaged=1e4)
+
+
 def test_what_is_not_known_is_left_out():
     assert [row.split()[0] for row in lines(None, Link(1e9, False)).splitlines()[1:]] == ["sent", "link"]
     assert [row.split()[0] for row in lines(1.0, None, is_complete=False).splitlines()[1:]] == ["waiting"]
+
+
+def test_the_final_model_is_announced_where_it_goes(caplog):
+    announce_disks("each", 2, on_each_host=True)
+    assert "The final model is saved on every host." in caplog.text
 
 
 def test_compiling_the_quantizer_is_announced_once(caplog, monkeypatch):
@@ -198,6 +217,40 @@ def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
     assert "no figures came from host 1" in said[-1] and "sync_bytes_per_step" not in seen["alone"][0]
 
 
+class Saves(TrainerCallback):
+    def on_save(self, args, state, control, model, **kwargs):
+        self.weights = runs.weights(model)
+
+
+def _averages_of_checkpoints(rank, folder):
+    figures, callback = [], Saves()
+    for callbacks in ([], [callback][rank:]):  # only worker 0 has it
+        saves = {"save_strategy": "steps", "save_steps": 2, "max_steps": 3, "logging_strategy": "no"}
+        figures.append(runs.trainer(folder, topology="ring", callbacks=callbacks, **saves).train().metrics)
+    if rank == 0:
+        saved = runs.GPT2LMHeadModel.from_pretrained(f"{folder}/checkpoint-3")
+        assert torch.equal(callback.weights, runs.weights(saved))
+        return [own["sync_averaged_bytes_per_step"] / own["sync_ddp_bytes_per_step"] for own in figures]
+
+
+def _folders_named_after_the_time(rank, folder):
+    trainer = runs.trainer(f"{folder}/{rank}", topology="allreduce", save_strategy="steps", max_steps=1)
+    trainer.train()
+    dist.barrier()
+    assert [path.relative_to(folder).parts[0] for path in Path(folder).rglob("model.safetensors")] == ["0"]
+    assert Path(folder, "0", "checkpoint-1", "rng_state_1.pth").is_file()
+
+
+def _two_workers_save(rank, folder):
+    _folders_named_after_the_time(rank, f"{folder}/plain")
+    return _averages_of_checkpoints(rank, f"{folder}/gossip")
+
+
+@pytest.mark.processes
+def test_a_checkpoint_is_written_once_and_averaged_once_unless_a_callback_sees_it(tmp_path):
+    assert run(2, _two_workers_save, str(tmp_path))[0] == [0.5, 1]  # one checkpoint in two counted steps
+
+
 def _stock_trainer_output(rank, folder):
     path, kept = Path(folder, f"stderr{rank}"), os.dup(2)
     with path.open("w") as file:
@@ -235,6 +288,11 @@ def _loops_without_a_shared_disk(rank, root):
         assert torch.equal(again.train(2), expected)
     with pytest.raises(MismatchError, match="checkpoint to load"):
         Loop().accelerator.load_state(f"plain/checkpoints/checkpoint_{1 + min(rank, 1)}")
+    plain_loop.GRACE_SECONDS = 0.1
+    loop = Loop()
+    if rank == 0:
+        loop.accelerator.save_state("alone")
+        assert "Not all workers joined save_state()" in log.buffer[-1].getMessage()
     return sum("do not share" in record.getMessage() for record in log.buffer)
 
 
