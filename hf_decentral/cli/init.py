@@ -23,8 +23,8 @@ _ESSENTIAL = (
     "scripts/slurm/",
 )
 _FIRST_RUN = (
-    "accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/pretrain_gpt2.py "
-    "--recipe scripts/recipes/gpt2_tiny.yaml --output_dir runs/tiny"
+    "accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/examples/train.py "
+    "--output_dir runs/gossip"
 )
 
 

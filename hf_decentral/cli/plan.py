@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -97,7 +96,7 @@ class Plan:
         self.check()
         measured, notes = self.measured()
         from hf_decentral.timing import prices
-        from hf_decentral.timing.planning import launch_file, plan, scaling
+        from hf_decentral.timing.planning import launch_command, launch_file, plan, scaling
 
         topologies, averagings = self._listed("topology"), self._listed("averaging")
         planned = plan(
@@ -127,7 +126,7 @@ class Plan:
             draw(measured, points, self.png)
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
-            say(f"accelerate launch --config_file {shlex.quote(str(self.write))} train.py  # your script")
+            say(launch_command(measured, self.write))
 
     def check(self) -> None:
         """Refuse wrong names and numbers, and files that would be lost, before anything is computed.

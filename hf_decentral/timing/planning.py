@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import pairwise
+from pathlib import Path
 from textwrap import wrap
 from typing import NamedTuple
 
@@ -355,6 +356,17 @@ main_process_port: 0          # any free port"""
 _UNKNOWN = "mixed_precision: 'no'         # or 'bf16', 'fp16': as your script is to compute"
 
 
+def launch_command(measured: Measured, file: Path) -> str:
+    """Return the command that trains with a :func:`launch_file`, and what the user must fill in."""
+    command, hosts = f"accelerate launch --config_file {shlex.quote(str(file))}", len(per_host(measured))
+    if hosts == 1:
+        return f"{command} train.py  # your script"
+    return (
+        f"Run on each machine, with its RANK (0 to {hosts - 1}) and the ADDRESS of machine 0:\n"
+        f"{command} --machine_rank RANK --main_process_ip ADDRESS train.py  # your script"
+    )
+
+
 def launch_file(measured: Measured, advice: Recommendation) -> str:
     """The text of a file for ``accelerate launch``, like those in ``accelerate_configs``.
 
@@ -367,10 +379,11 @@ def launch_file(measured: Measured, advice: Recommendation) -> str:
     settings = {"topology": f"'{advice.topology}'" if "(" in advice.topology else advice.topology}
     if advice.codec != PLAIN:
         settings["averaging"] = f"'{advice.codec}'" if "(" in advice.codec else advice.codec
+    each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
     if several:
         settings["comm_timeout"] = "600"
     text = _LAUNCH.format(
-        machines=f"{len(sizes)} machines with {sizes[0]} workers each" if several else "one machine",
+        machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
         advice=called(advice),
         why="\n".join(
             wrap(advice.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)

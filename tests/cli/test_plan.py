@@ -81,7 +81,7 @@ def test_from_plain_figures(typed, tmp_path: Path):
     assert out.startswith(f"recommended: {advice['why']}")
     assert "allreduce" in out and "samples" in out and "nothing was measured" in out
     assert yaml.safe_load(launch.read_text())["mpirun_config"]["decentral_topology"] == advice["topology"]
-    assert f"accelerate launch --config_file {launch}" in out
+    assert f"accelerate launch --config_file {launch} --machine_rank RANK --main_process_ip ADDRESS" in out
 
 
 SLOW = ("--params", "124M", "--step-seconds", "0.5")
