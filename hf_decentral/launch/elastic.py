@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import signal
 import time
 from collections.abc import Callable
@@ -24,6 +25,8 @@ from hf_decentral.launch.workers import Workers
 
 _SIBLING_SECONDS = 2.0  # the worker that has failed first may exit last
 _LATE_SECONDS = 30.0
+# A restart would meet these again.
+_PERMANENT = re.compile(r"^(Settings|Topology|Data|Parameter)Error \(worker", re.MULTILINE)
 
 
 class CutOff(Exception):
@@ -47,6 +50,7 @@ class ElasticSupervisor:
         self._told_machines = {*self._state.machines}
         self._told_gone = {*self._state.gone}
         self._remind_at = math.inf
+        self._is_permanent = False
 
     def run(self, start: Callable[[], Workers]) -> int:
         """Return the launcher's exit status.
@@ -65,7 +69,7 @@ class ElasticSupervisor:
                 status = self._watch(workers)
             finally:
                 workers.kill()
-            if status != FAILED or self._has_finished():
+            if status != FAILED or self._is_permanent or self._has_finished():
                 break
         else:
             say("This machine's workers are not restarted again; see --max-restarts.")
@@ -103,6 +107,7 @@ class ElasticSupervisor:
             Failure(session.me, end.describe(), end.excerpt()) for end in workers.poll() if end.status
         ]
         failure = find_cause(failures) or failures[0]
+        self._is_permanent = bool(_PERMANENT.search(failure.output))
         session.log.post(failure)
         if not self._options.attached:
             say(describe_failure(session, failure))

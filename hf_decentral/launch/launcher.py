@@ -136,8 +136,6 @@ class _Launcher:
             where = "it" if missing == 1 else "each"
             say(f"Waiting for {count(missing, 'more machine')}. Run this on {where}:")
             say(f"\n    {self._join_line}\n")
-        if options.elastic and options.total < 3:
-            say("With fewer than 3 machines, training pauses until a lost one returns.")
 
     @contextmanager
     def _connect(self, address: str, port: int) -> Iterator[Session]:

@@ -33,7 +33,7 @@ def make_handler(run: Settings, config: SyncConfig) -> ElasticHandler:
         _check_topology(run.topology, elastic)
     require_torchft()
     if elastic.majority == elastic.slots:
-        launch.warn_once(f"With --slots {elastic.slots}, training pauses until a lost host is back.")
+        launch.warn_once("With fewer than 3 hosts, training pauses until a lost host is back.")
     return (ElasticAllReduce if run.topology == ALLREDUCE else ElasticGossip)(config, elastic, run.topology)
 
 

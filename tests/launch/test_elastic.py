@@ -79,3 +79,11 @@ def test_restarts_a_vanished_machine_and_the_return_of_the_first(tmp_path):
         machines.write("finish", "")
         assert (first.end(), last.end()) == (0, 0)
         machines.wait_until_empty()
+
+
+def test_refused_settings_are_not_tried_again(tmp_path):
+    with Machines(tmp_path, 2) as machines:
+        line = f"--elastic --topology ring --averaging int8 {EXAMPLE}"  # gossip in int8 cannot lose a host
+        for launcher in machines.launch_all(line):
+            assert launcher.end() != 0 and "'int8'" in launcher.output
+            assert "Restarting" not in launcher.output
