@@ -56,7 +56,8 @@ from hf_decentral.transport import Memory
 VOCABULARY = 2048
 CONTEXTS = 512  # of the validation split
 EVALUATIONS = 20  # of a run
-SIZES = ("workers", "steps", "batch", "block", "layers", "width")  # alike in runs that can be compared
+SIZES = ("workers", "steps", "batch", "block", "layers", "width", "vocabulary", "heads")  # of comparable runs
+NEWER = ("vocabulary", "final_rate", "heads", "contexts")  # absent from the file names of earlier releases
 
 
 @dataclass
@@ -95,6 +96,10 @@ class Run:
     width: int = 128
     weight_decay: float = 0.1
     warmup: int = 100
+    vocabulary: int = VOCABULARY
+    final_rate: float = 0.1  # as a share of lr
+    heads: int = 0  # 0: one for each 32 of the width
+    contexts: int = CONTEXTS
 
     @property
     def begins(self) -> int | None:
@@ -109,20 +114,23 @@ class Run:
     @property
     def name(self) -> str:
         """A file name that differs wherever a setting does."""
-        return "-".join(f"{v:g}" if isinstance(v, float) else str(v) for v in asdict(self).values())
+        settings = asdict(self)
+        if all(settings[name] == getattr(Run, name) for name in NEWER):
+            settings = {name: value for name, value in settings.items() if name not in NEWER}
+        return "-".join(f"{v:g}" if isinstance(v, float) else str(v) for v in settings.values())
 
 
-def load(dataset: str | None) -> TextData:
-    """The text, under a BPE of 2,048 made from it; cached by the data room."""
-    return load_text(dataset, f"bpe:{VOCABULARY}")
+def load(dataset: str | None, vocabulary: int = VOCABULARY) -> TextData:
+    """Tokenize the text with a BPE trained on it, unless the cache has it."""
+    return load_text(dataset, f"bpe:{vocabulary}")
 
 
 def rate(run: Run, step: int) -> float:
-    """Linear warm-up, then a cosine to a tenth."""
+    """Linear warm-up, then a cosine to the final rate."""
     if step < run.warmup:
         return run.lr * (step + 1) / run.warmup
     done = (step - run.warmup) / max(1, run.steps - run.warmup)
-    return run.lr * (0.1 + 0.45 * (1 + math.cos(math.pi * done)))
+    return run.lr * (run.final_rate + (1 - run.final_rate) / 2 * (1 + math.cos(math.pi * done)))
 
 
 def groups(params: dict[str, nn.Parameter], dims: dict[str, int], run: Run) -> list[dict[str, Any]]:
@@ -164,8 +172,8 @@ def model_for(run: Run) -> GPT2LMHeadModel:
     """One worker's model, with the weights that the seed gives."""
     torch.manual_seed(run.seed)
     config = GPT2Config(
-        vocab_size=VOCABULARY, n_positions=run.block,
-        n_embd=run.width, n_layer=run.layers, n_head=run.width // 32,
+        vocab_size=run.vocabulary, n_positions=run.block,
+        n_embd=run.width, n_layer=run.layers, n_head=run.heads or run.width // 32,
         resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0, bos_token_id=0, eos_token_id=0,
     )  # fmt: skip
     return GPT2LMHeadModel(config)
@@ -210,7 +218,7 @@ def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
     low_rank: dict[int, tuple[Tensor, Tensor]] = {}
     part = {"workers": run.workers, "seed": run.seed}
     shards = [data.batches(run.block, run.batch, worker=w, **part) for w in range(run.workers)]
-    held_out = data.validation(run.block, 64, limit=CONTEXTS)
+    held_out = data.validation(run.block, 64, limit=run.contexts)
     curve: list[dict[str, float]] = []
     recent: list[float] = []
     began = time.perf_counter()
@@ -342,7 +350,7 @@ def work(job: tuple[int, Run, Path, str | None]) -> None:
     """One run in a process of its own; its file is written aside and renamed."""
     position, run, folder, dataset = job
     torch.set_num_threads(1)
-    result = train(run, load(dataset), position % 2)
+    result = train(run, load(dataset, run.vocabulary), position % 2)
     target = folder / f"{run.name}.json"
     target.with_suffix(".part").write_text(json.dumps(result))
     target.with_suffix(".part").rename(target)
@@ -411,9 +419,10 @@ def main() -> None:
     folder = Path(args.output_dir)
     folder.mkdir(parents=True, exist_ok=True)
     if args.plan:
-        load(args.dataset)  # once, before several would
         runs = expand(yaml.safe_load(Path(args.plan).read_text()))
         runs = [run for run in runs if not (folder / f"{run.name}.json").exists()]
+        for vocabulary in {run.vocabulary for run in runs}:
+            load(args.dataset, vocabulary)  # once, before several jobs would
         jobs = [(k, run, folder, args.dataset) for k, run in enumerate(runs)]
         with multiprocessing.get_context("spawn").Pool(args.jobs, maxtasksperchild=1) as pool:
             for _ in tqdm(pool.imap_unordered(work, jobs), total=len(jobs), desc="runs", position=3):

@@ -96,6 +96,7 @@ TASKS = {
                 gossip_flags={"horizon": "steps"},  # the published horizon suits long runs
             ),
             "small": Size("gpt2_10m.yaml", needs_data=True),
+            "long": Size("gpt2_long.yaml", ("allreduce", "aer"), needs_data=True),
             "paper": Size("gpt2_small_paper.yaml", workers=16, hosts=4),
         },
     ),

@@ -75,7 +75,9 @@ class Comparison:
 
     def plot(self, path: Path) -> None:
         """Draw the comparison into a file."""
-        about = "\n".join(filter(None, (self.about, self.similar_cluster)))
+        parameters = self.methods[0].runs[0].get("parameters")
+        setup = f"{self.about}; {parameters:,} parameters" if self.about and parameters else self.about
+        about = "\n".join(filter(None, (setup, self.similar_cluster)))
         if self.mismatches:
             about = "Warning: these runs differ in model, tokenizer or data"
         plots.plot(self.methods, path, about, computed=self.computed_link is not None)
