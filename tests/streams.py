@@ -52,6 +52,11 @@ class Stream:
 
     wait_event = follow = wait_stream  # a mutant replaces one of the first two
 
+    def record_event(self, event=None):
+        event = event or Event(self.gpu)
+        event.record(self)
+        return event
+
     def synchronize(self):
         self.gpu.host_waits.append(_place())
         self.gpu.main.follow(self)
@@ -82,6 +87,7 @@ class Gpu(Operations):
         self.races, self.early_frees, self.host_waits = set(), set(), []
         self._group_streams = defaultdict(partial(Stream, self))
         self._blocks = {}
+        self.main_guards = True
 
     def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
         if operation is torch.ops.aten._local_scalar_dense.default:
@@ -108,7 +114,7 @@ class Gpu(Operations):
     def _free(self, key):
         block = self._blocks.pop(key)
         # A side stream waits for the main one before it allocates again.
-        guards = {block.owner, self.main, *block.recorded}
+        guards = {block.owner, *[self.main] * self.main_guards, *block.recorded}
         for (stream, *_), (tick, place) in block.accesses.items():
             if all(guard.clock[stream] < tick for guard in guards):
                 self.early_frees.add(place)

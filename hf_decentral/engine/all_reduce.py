@@ -46,6 +46,7 @@ logger = logging.getLogger(__name__)
 CODES = BITS
 """Bits of a number on the wire, by name."""
 
+_SMALLEST_COMPILED_BUCKET = 1 << 20
 WORTH_COMPILING = 1 << 25  # gradients of a process; below, the seconds that it takes are not won back
 
 
@@ -192,6 +193,8 @@ class CodedAllReduce:
                 f"this CodedAllReduce averages over {self._workers} workers",
                 "wrap the model with the default group, or pass that group's axis of a device mesh as mesh=",
             )
+        # torch.compile cuts its graphs by this attribute and asserts a minimum. DDP has read it already.
+        model.bucket_bytes_cap = max(model.bucket_bytes_cap, _SMALLEST_COMPILED_BUCKET)
         named = list(model.module.named_parameters())[::-1]
         self._names = {id(p): name for name, p in named}
         self._shapes = {name: _shape_in_memory(p) for name, p in named}
@@ -278,6 +281,8 @@ class CodedAllReduce:
         after each module; on GPUs only the stream does on which this is called.
         """
         self._check_open()
+        if buffer.is_cuda:  # FSDP2 frees it after casting, on a stream that does not wait for the reduction
+            buffer.record_stream(torch.cuda.current_stream())
         shapes, reduces = _contents(sys._getframe(1), self._names)
         sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         gradients = _split(buffer, sizes)
