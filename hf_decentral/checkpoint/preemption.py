@@ -52,6 +52,7 @@ class Preemption:
     """
 
     _latest: ClassVar[Preemption | None] = None
+    _postponed: ClassVar[int] = 0
 
     def __init__(self, override: Collection[int] = ()) -> None:
         if Preemption._latest is not None:  # an earlier loop without end_training() still holds the handlers
@@ -67,6 +68,7 @@ class Preemption:
         self._missing: tuple[int, ...] = ()
         self._thread: threading.Thread | None = None
         self.signals = DeferredSignals(override)
+        self.signals.received, Preemption._postponed = self.signals.received or Preemption._postponed, 0
         if self._size > 1:
             store = dist.distributed_c10d._get_default_store()
             self._thread = threading.Thread(target=self._watch, args=(store,), name="preemption", daemon=True)
@@ -111,6 +113,10 @@ class Preemption:
         finally:
             self.close()
         raise (Interrupted if number == signal.SIGINT else Preempted)(128 + number)
+
+    def postpone_signal(self) -> None:
+        """Let a signal that came too late for this training stop the next one, after its first step."""
+        Preemption._postponed = self.signals.received
 
     def close(self) -> None:
         """Restore the signal handlers and end the threads."""

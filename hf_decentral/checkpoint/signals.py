@@ -1,4 +1,4 @@
-"""Defer SIGTERM and Ctrl-C until a checkpoint can be saved, in a worker and in its data loader processes."""
+"""Defer stop signals until a checkpoint can be saved, in a worker and in its data loader processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 from torch.utils.data._utils import worker as loader_worker
 
-SIGNALS = (signal.SIGTERM, signal.SIGINT)
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)  # the last is SLURM's usual notice
 _DUPLICATE_SECONDS = 0.25  # a terminal and a wrapper process may both deliver one Ctrl-C
 _worker_loop = loader_worker._worker_loop
 

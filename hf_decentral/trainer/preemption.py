@@ -47,8 +47,10 @@ class Preemptible(_Base):
             self._preemption = None
             preemption.close()
         if preemption.signals.received:
+            preemption.postpone_signal()
             logger.warning(
-                "The signal came during the last step: training is complete, the script continues."
+                "The signal came during the last step: training is complete, the script continues. "
+                "A further training will save and stop after its first step."
             )
 
     def _maybe_log_save_evaluate(
