@@ -199,6 +199,16 @@ def workers_axis(accelerator: Accelerator) -> DeviceMesh | None:
     return axis
 
 
+def check_device(accelerator: Accelerator) -> None:
+    """Refuse accelerators on which the exchanges would take the path for CPUs, and hang."""
+    if accelerator.num_processes > 1 and accelerator.device.type not in ("cpu", "cuda"):
+        raise LaunchError(
+            f"the workers train on {accelerator.device.type!r} devices",
+            "gossip and quantized All-Reduce run on CPUs and on CUDA or ROCm GPUs",
+            "use the topology allreduce with plain averaging, which is left to torch",
+        )
+
+
 def check_sharding(accelerator: Accelerator) -> None:
     """See that every worker holds a whole model, on one device or, with FSDP2, on several."""
     kind = is_sharded(accelerator)

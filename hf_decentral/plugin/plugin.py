@@ -138,6 +138,7 @@ class DecentralizedPlugin:
         self.axis = launch.workers_axis(accelerator)
         self._handler = self._make_handler(accelerator.num_processes)
         if not self._handler.is_stock:
+            launch.check_device(accelerator)
             launch.check_sharding(accelerator)
         self._check_axis()
         self._accelerator = accelerator

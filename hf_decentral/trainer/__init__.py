@@ -7,6 +7,9 @@ from hf_decentral.trainer.arguments import (
     DecentralizedTrainingArguments,
 )
 from hf_decentral.trainer.trainers import DecentralizedSeq2SeqTrainer, DecentralizedTrainer
+from hf_decentral.trainer.upstream import check_overrides
+
+check_overrides()
 
 __all__ = [
     "DecentralizedSeq2SeqTrainer",

@@ -147,7 +147,19 @@ def adopt_optimizer(args: Any) -> None:
     if changed and "betas" not in table.settings_of(name):
         message += f" It ignores --{', --'.join(changed)}; the algorithm's own are arguments of --averaging."
     launch.warn_once(message)
-    args.optim = name
+    args.optim = args._adopted_optim = name
+
+
+def may_revert_optimizer(args: Any) -> bool:
+    """Return whether an algorithm has replaced the default optimizer by one that cannot read its state."""
+    name = _name(args.optim)
+    return name == getattr(args, "_adopted_optim", None) and "amsgrad" not in table.settings_of(name)
+
+
+def revert_optimizer(args: Any) -> None:
+    """Go back to the default optimizer, with which release c773a21 trained such an algorithm."""
+    launch.warn_once(f"The checkpoint holds the state of AdamW, which replaces --optim {_name(args.optim)}.")
+    args.optim = OptimizerNames(TrainingArguments.default_optim)
 
 
 def checked(optim: Any) -> str:

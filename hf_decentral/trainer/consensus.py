@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import zip_longest
 from typing import Any
 
 from torch import nn
@@ -47,20 +48,33 @@ class Report:
 
     def __init__(self) -> None:
         self.losses: list[float] = []
+        self._shares: list[float] = []  # of each worker, summed over the steps since the last line
+        self._steps = 0
         self._before = (0.0, 0.0)
         self._logged: Chosen | None = None
 
     def begin(self, plugin: DecentralizedPlugin) -> None:
         """Count bytes and seconds from now on."""
         self._before = (plugin.sent_bytes, plugin.waited_seconds)
+        self._shares, self._steps = [], 0
+
+    def note_tokens(self, counts: list[int]) -> None:
+        """Record the workers' tokens in a step: the Trainer scales each one's loss by its share of them."""
+        shares = [len(counts) * count / (sum(counts) or 1) for count in counts]
+        self._shares = [a + b for a, b in zip_longest(self._shares, shares, fillvalue=0.0)]
+        self._steps += 1
 
     def line(self, plugin: DecentralizedPlugin, distance: bool) -> dict[str, Any]:
         """What to add to the next line. Collective with ``distance``, the consensus distance.
 
         The first line after the choice of ``--topology auto`` also has what was chosen.
         """
-        line: dict[str, Any] = {"loss_worker_min": min(self.losses), "loss_worker_max": max(self.losses)}
-        self.losses = []
+        shares = [total / self._steps for total in self._shares] or [1.0] * len(self.losses)
+        losses = [
+            loss / share for loss, share in zip(self.losses, shares, strict=True) if share
+        ] or self.losses
+        line: dict[str, Any] = {"loss_worker_min": min(losses), "loss_worker_max": max(losses)}
+        self.losses, self._shares, self._steps = [], [], 0
         if distance:
             line["consensus_distance"] = estimate_distance(plugin)
         line["sent_bytes"] = plugin.sent_bytes - self._before[0]

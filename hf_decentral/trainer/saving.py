@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 from safetensors.torch import load_file
-from transformers.trainer import FSDP_MODEL_NAME, TRAINER_STATE_NAME
+from transformers.trainer import FSDP_MODEL_NAME, OPTIMIZER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.checkpoint import snapshot
@@ -242,8 +242,9 @@ def _last(plugin: DecentralizedPlugin, output: Path) -> Path:
     chosen = last_common(folders, plugin.gather)
     if chosen is None:
         raise SettingsError(
-            f"resume_from_checkpoint=True, and {str(output)!r} holds no checkpoint complete on all workers",
-            "a folder checkpoint-N with decentral.json (plain All-Reduce: trainer_state.json), written last",
+            f"No valid checkpoint found in output directory ({output}) for resume_from_checkpoint=True",
+            "a folder checkpoint-N that is complete on all workers: it has decentral.json, or under plain "
+            "All-Reduce trainer_state.json",
             "name a checkpoint by its path, or begin anew; 'auto' does so when there is none",
         )
     if folders[-1] != chosen and plugin.accelerator.is_main_process:
@@ -278,6 +279,13 @@ def load(plugin: DecentralizedPlugin, folder: Path, scheduler: Any) -> None:
     topology = read_manifest(folder)["topology"]
     if topology != plugin.topology and accelerator.is_main_process:
         logger.warning("%s was on %s, this run is on %s", folder, topology, plugin.topology)
+
+
+def holds_adam(folder: Path) -> bool:
+    """Return whether a checkpoint has the state of torch's Adam or AdamW."""
+    path = folder / OPTIMIZER_NAME
+    state = torch.load(path, "cpu", weights_only=True, mmap=True) if path.is_file() else {}
+    return any("amsgrad" in group for group in state.get("param_groups", ()))
 
 
 @contextmanager

@@ -70,6 +70,13 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         self._residuals = KeptResiduals()
         self._troubles: list[Exception] | None = None  # while a checkpoint is written: what failed here
         super().__init__(*args, **kwargs)
+        if getattr(self, "is_distributed_loading_by_transformers", False) and not self._is_stock:
+            raise LaunchError(
+                "the model was loaded with distributed_config=, so transformers averages its gradients",
+                "gossip and quantized All-Reduce need a model that Accelerate prepares",
+                "load it without that argument, and shard it by FSDP2 in the launch file; or use the "
+                "topology allreduce with plain averaging",
+            )
         if arguments.is_ours(self.args.optim) and (self.optimizer or self.optimizer_cls_and_kwargs):
             launch.warn_once(
                 f"--optim {self.args.optim} is not used: the script passes its own optimizer to the Trainer."
@@ -83,6 +90,8 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             # Around what a subclass makes of them, so that whatever it does there sees the consensus.
             for name, what in _ON_CONSENSUS.items():
                 setattr(self, name, self._on_consensus(what)(getattr(self, name)))
+            for name in ("evaluate", "predict"):
+                setattr(self, name, self._at_evaluation_weights()(getattr(self, name)))
             save = partial(self._save_together, save)
         self._save_checkpoint = save  # type: ignore[method-assign]
         if self.plugin.elastic is not None:
@@ -185,7 +194,10 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         among the processes that share a model."""
         if not has_length(self.callback_handler.train_dataloader):
             epoch_iterator = iter(self._common_end.take(epoch_iterator, num_batches))
+        self._token_counts: list[int] = []
         batches, items = super().get_batch_samples(epoch_iterator, num_batches, device)
+        if self._token_counts:
+            self._report.note_tokens(self._token_counts)
         own_loss = self.plugin.handler.replicas_differ
         if own_loss and self.plugin.axis is not None and isinstance(items, torch.Tensor):
             items = data.mean_inside(items, self.accelerator)
@@ -197,7 +209,12 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             with self.plugin.handler.timing_waits():
                 return super()._get_num_items_in_batch(batch_samples, device)
         gather, stock_gather = self._gather_for("the next batches of the data"), self.accelerator.gather
-        self.accelerator.gather = lambda count: count.new_tensor(gather(count.tolist()))
+
+        def gather_counts(count: torch.Tensor) -> torch.Tensor:
+            self._token_counts = gather(count.tolist())
+            return count.new_tensor(self._token_counts)
+
+        self.accelerator.gather = gather_counts
         try:
             return super()._get_num_items_in_batch(batch_samples, device)
         finally:
@@ -210,6 +227,13 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         """The model holds the mean of all workers. Collective, unless every worker has it already."""
         with self._consensus.of(self.model, what), self.plugin.naming(), self._noting():
             yield
+
+    @contextmanager
+    def _at_evaluation_weights(self) -> Iterator[None]:
+        """Let a schedule-free optimizer move the weights first: leaving the consensus would undo that."""
+        if callable(getattr(self.optimizer, "eval", None)):
+            cast(Any, self.optimizer).eval()
+        yield
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         """As stock; every row counts once."""
@@ -331,6 +355,9 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         checkpoint = saving.resolve(self.plugin, self.args.output_dir, resume_from_checkpoint, self._is_stock)
+        revertible = checkpoint and self.optimizer is None and arguments.may_revert_optimizer(self.args)
+        if revertible and any(gather(saving.holds_adam(Path(str(checkpoint))))):
+            arguments.revert_optimizer(self.args)
         if not self._is_stock:
             self._residuals.keep(self.plugin.handler, None if checkpoint else self.optimizer)
             self._consensus.know(None)

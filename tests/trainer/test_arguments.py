@@ -174,7 +174,7 @@ def test_an_algorithm_from_the_environment_brings_its_optimizer_and_says_so(tmp_
     assert DecentralizedTrainingArguments(**settings(tmp_path, optim="adamw_torch")).optim == "adamw_torch"
 
 
-def test_stock_arguments_take_that_optimizer_and_refuse_the_state_of_another(tmp_path, monkeypatch):
+def test_stock_arguments_take_that_optimizer_unless_the_checkpoint_holds_another(tmp_path, monkeypatch):
     monkeypatch.setenv("DECENTRAL_ALGORITHM", "dpsgd")
 
     def trainer(steps, **more):
@@ -185,5 +185,6 @@ def test_stock_arguments_take_that_optimizer_and_refuse_the_state_of_another(tmp
     trainer(1, optim="adamw_torch").train()
     assert isinstance(trainer(2).create_optimizer(), torch.optim.SGD)
     with pytest.raises(CheckpointError, match="--optim adamw_torch"):
-        trainer(2).train(True)
-    assert trainer(2, optim="adamw_torch").train(True).global_step == 2
+        trainer(2, optim="sgd").train(True)
+    resumed = trainer(2)
+    assert resumed.train(True).global_step == 2 and isinstance(resumed.optimizer.optimizer, torch.optim.AdamW)

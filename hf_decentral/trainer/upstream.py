@@ -1,0 +1,30 @@
+"""Check that the methods of transformers' Trainer that this package overrides still exist.
+
+Most are private. If one were renamed, its override would never run, and nothing would fail.
+"""
+
+from __future__ import annotations
+
+import transformers
+from transformers import Trainer
+
+from hf_decentral.errors import LaunchError
+
+OVERRIDDEN = (
+    *("create_accelerator_and_postprocess", "get_optimizer_cls_and_kwargs", "create_optimizer"),
+    *("set_initial_training_values", "_init_training_state", "_prepare_for_training", "_run_epoch"),
+    *("_get_dataloader", "get_batch_samples", "_get_num_items_in_batch", "_finalize_training"),
+    *("_maybe_log_save_evaluate", "_evaluate", "evaluation_loop", "log", "train"),
+    *("_save", "_save_checkpoint", "_save_optimizer_and_scheduler", "_save_rng_state"),
+    *("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
+)
+
+
+def check_overrides() -> None:
+    """Raise a LaunchError if the installed Trainer lacks a method that ours overrides."""
+    if missing := [name for name in OVERRIDDEN if not hasattr(Trainer, name)]:
+        raise LaunchError(
+            f"the Trainer of transformers {transformers.__version__} has no {', '.join(missing)}",
+            "expected these methods, through which hf_decentral keeps the workers synchronized",
+            "install a newer hf-decentral, or the version of transformers in its constraints.txt",
+        )
