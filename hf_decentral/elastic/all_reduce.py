@@ -14,9 +14,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd import Variable
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral.elastic.buffers import Buffers
 from hf_decentral.elastic.group import Group, Job, Tag, mean_steps, plain_piece_size
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.engine.all_reduce import CODES, WORTH_COMPILING, comm_hook
@@ -168,7 +170,8 @@ class ElasticAllReduce(ElasticHandler):
         super().__init__(*args)
         self._offers = _Offers()
         self._mean: GradientMean | None = None
-        self._reduced = self._drifted = False
+        self._reduced = self._drifted = self._in_backward = self._queued = False
+        self._buffers = Buffers([])
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Send each bucket on as soon as it is averaged inside the host."""
@@ -177,8 +180,10 @@ class ElasticAllReduce(ElasticHandler):
 
     def _install(self) -> None:
         self._offers.names = {id(p): name for name, p in self._params.items()}
+        self._buffers = Buffers(self.models)
+        params: list[Any] = list(self._params.values())
+        self._hooks += [p.register_post_accumulate_grad_hook(self._notice_gradient) for p in params]
         if self.config.workers == 1:
-            params: list[Any] = list(self._params.values())
             self._hooks += [p.register_post_accumulate_grad_hook(self._offers.accumulated) for p in params]
 
     @contextmanager
@@ -187,14 +192,32 @@ class ElasticAllReduce(ElasticHandler):
         syncs = syncs and all(getattr(model, "require_backward_grad_sync", True) for model in self.models)
         with super().backward(syncs):
             self._offers.mean = self._current_mean() if syncs and self._host.leads else None
+            self._in_backward = True
             try:
                 yield
             finally:
-                self._offers.mean = None
+                self._offers.mean, self._in_backward = None, False
             if syncs:
-                names = self._lead(lambda: self._membership.collective(self._attempt).apply())
-                self._host.broadcast_([_gradient(self._params[name]) for name in names])
+                self._average_gradients()
             self._reduced = syncs
+
+    def _average_gradients(self) -> None:
+        self._queued = False
+        names = self._lead(self._average_between_hosts)
+        self._host.broadcast_([_gradient(self._params[name]) for name in names])
+
+    def _average_between_hosts(self) -> list[str]:
+        mean, buffers = self._membership.collective(self._attempt)
+        self._buffers.load(buffers)
+        return mean.apply()
+
+    def _notice_gradient(self, _: Tensor) -> None:
+        """Average again after a further, plain ``loss.backward()``, as in adversarial training."""
+        if self._in_backward or self._queued or not self._reduced:
+            return
+        self._queued, engine = True, Variable._execution_engine
+        # Queued twice, to run after DDP's own callback, which writes the mean of this host.
+        engine.queue_callback(lambda: engine.queue_callback(self._average_gradients))
 
     def _current_mean(self) -> GradientMean:
         group = self._membership.group
@@ -204,10 +227,10 @@ class ElasticAllReduce(ElasticHandler):
             self._mean = GradientMean(group, self._params, self.config.averaging, fuse=whole)
         return self._mean
 
-    def _attempt(self) -> GradientMean:
+    def _attempt(self) -> tuple[GradientMean, Tensor | None]:
         mean = self._current_mean()
         rate = max(float(group.get("lr") or 0) for held in self.optimizers for group in held.param_groups)
-        self._membership.wait(mean.finish(rate))
+        *_, buffers = self._membership.wait([*mean.finish(rate), self._buffers.broadcast(mean.group)])
         if not self._drifted and not math.isclose(min(mean.rates), max(mean.rates), rel_tol=1e-5):
             self._drifted = True
             logger.warning(
@@ -215,7 +238,7 @@ class ElasticAllReduce(ElasticHandler):
                 "same schedule; pass a metric that it depends on through plugin.mean().",
                 *(min(mean.rates), max(mean.rates)),
             )
-        return mean
+        return mean, buffers
 
     def _before_update(self) -> None:
         if not self._reduced:
@@ -228,9 +251,9 @@ class ElasticAllReduce(ElasticHandler):
     def begin_step(self, step: int) -> None:
         """Also expect new gradients."""
         super().begin_step(step)
-        self._reduced = False
+        self._reduced = self._queued = False
 
     def leave(self) -> None:
         """Also free the copy of the gradients."""
         super().leave()
-        self._mean = None
+        self._mean, self._buffers = None, Buffers([])

@@ -24,14 +24,19 @@ _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 _COMPARED_ROWS = 64
 
 
-def shard(dataset: Any, slot: int, slots: int) -> Any:
-    """Return every ``slots``-th row. Shares are filled up with the first rows, so epochs end together."""
+def check_indexed(dataset: Any) -> None:
+    """Refuse training data in which a joining host could not find its place."""
     if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
         raise DataError(
             f"the training data is a {type(dataset).__name__}",
             "with a lighthouse it has a length and indexed rows, so that a joining host finds its place",
             "load it without streaming",
         )
+
+
+def shard(dataset: Any, slot: int, slots: int) -> Any:
+    """Return every ``slots``-th row. Shares are filled up with the first rows, so epochs end together."""
+    check_indexed(dataset)
     rows = [(first + slot) % len(dataset) for first in range(0, len(dataset), slots)]
     return dataset.select(rows) if hasattr(dataset, "column_names") else Subset(dataset, rows)
 

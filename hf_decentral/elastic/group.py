@@ -36,7 +36,7 @@ class GroupBroken(Exception):
 class Tag(IntEnum):
     """Keeps kinds of messages apart. A reduction also uses the following number, for its second hop."""
 
-    GRADIENTS, MEAN, ROUND, BARRIER, STATE, END, UNANSWERED = range(0, 14, 2)
+    GRADIENTS, MEAN, ROUND, BARRIER, STATE, END, BUFFERS, UNANSWERED = range(0, 16, 2)
 
 
 def own_address(lighthouse: str) -> str:

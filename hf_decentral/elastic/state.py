@@ -81,6 +81,8 @@ class TrainingState:
                     _check_moments(held, states[name])
             for name, held in self._objects.items():
                 held.load_state_dict(states[name])
+                if isinstance(held, Optimizer):
+                    _restore_dtypes(held, states[name])
         except (LookupError, ValueError, TypeError, AttributeError) as error:
             raise unusable(repr(error)) from error
         for name, weight in weights.items():
@@ -95,6 +97,20 @@ def _check_moments(optimizer: Optimizer, state: dict[str, Any]) -> None:
         for name in ("exp_avg", "exp_avg_sq", "momentum_buffer"):
             if moments.get(name) is not None and moments[name].shape != params[index].shape:
                 raise unusable(f"{name} of parameter {index} is {list(moments[name].shape)}")
+
+
+def _restore_dtypes(optimizer: Optimizer, state: dict[str, Any]) -> None:
+    """Undo torch's cast of the state to its parameter's dtype: the other hosts keep float32 beside bf16."""
+    params = params_of(optimizer)
+    for index, moments in state["state"].items():
+        loaded = optimizer.state[params[index]]
+        for name, sent in moments.items():
+            if (
+                isinstance(sent, Tensor)
+                and torch.is_tensor(loaded.get(name))
+                and loaded[name].dtype != sent.dtype
+            ):
+                loaded[name] = sent.to(loaded[name].device)
 
 
 def unusable(problem: str) -> MismatchError:

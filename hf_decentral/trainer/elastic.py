@@ -12,7 +12,8 @@ from transformers.trainer import TRAINING_ARGS_NAME
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
 from hf_decentral.elastic.configs import digest
-from hf_decentral.elastic.data import describe_rows, shard
+from hf_decentral.elastic.data import check_indexed, describe_rows, shard
+from hf_decentral.elastic.dealing import deal_batches
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.errors import LeftBehind
 from hf_decentral.plugin.elastic import unsupported
@@ -23,6 +24,7 @@ Method = Callable[..., Any]
 _WRAPPED = (
     *("train", "_run_epoch", "get_batch_samples", "_load_rng_state", "_finalize_training"),
     *("_init_training_state", "evaluate", "predict", "save_model", "is_world_process_zero"),
+    "get_train_dataloader",
 )
 _UNSUPPORTED = {
     "load_best_model_at_end": "the best checkpoint may lie on a host that was lost",
@@ -61,7 +63,7 @@ class ElasticTraining:
         self._output = trainer.args.output_dir
         self._own = str(Path(self._output, f"slot-{handler.elastic.slot}"))
         self._resume: Any = None
-        self._saved = 0
+        self._saved = self._epoch = 0
         self._rows: dict[str, str] = {}
         trainer.callback_handler.callbacks.insert(0, _SharedMetric(handler, self._all_evaluate))
         for name in _WRAPPED:
@@ -78,22 +80,44 @@ class ElasticTraining:
             # A restarted host may have none, and the run may have begun without a lighthouse.
             found = complete(Path(self._output), Path(self._own))
             resume_from_checkpoint = str(found[max(found)]) if found else None
-        whole = trainer.train_dataset
-        trainer.train_dataset = shard(whole, handler.elastic.slot, handler.elastic.slots)
+        check_indexed(trainer.train_dataset)
         trainer.args.output_dir = self._own
         try:
-            self._rows = describe_rows(whole)
+            self._rows = describe_rows(trainer.train_dataset)
             Path(self._own).mkdir(parents=True, exist_ok=True)
             result = train(resume_from_checkpoint, None, *args, **kwargs)
         except BaseException:
             handler.slots = []  # the others train on, and one of them publishes
             raise
         finally:
-            trainer.train_dataset = whole
             handler.leave()
         if handler.publishes:
             trainer.args.output_dir = self._output
         return result
+
+    def _get_train_dataloader(self, build: Method) -> Any:
+        """Return this slot's share of the batches that DDP would read."""
+        trainer, config = self._trainer, self._handler.elastic
+        seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
+        loader = deal_batches(build, trainer.accelerator, config, seed, lambda: self._epoch)
+        if loader is not None:
+            return loader
+        logger.warning(
+            "The training loader is not one that Accelerate shards, so slot %d reads one in %d rows of "
+            "train_dataset. Shuffle the data set if its rows are in a regular order.",
+            *(config.slot, config.slots),
+        )
+        whole = trainer.train_dataset
+        own = trainer.train_dataset = shard(whole, config.slot, config.slots)
+        try:
+            loader = build()
+        finally:
+            trainer.train_dataset = whole
+        if trainer.num_examples(loader) > len(own):
+            raise unsupported(
+                "a training loader with other data", "each slot reads its share of train_dataset"
+            )
+        return loader
 
     def _init_training_state(self, init: Method, *args: Any, **kwargs: Any) -> tuple[int, int]:
         """The place in the data follows from the run's step, not from this host's checkpoint."""
@@ -109,6 +133,7 @@ class ElasticTraining:
             epoch, done = divmod(trainer.state.global_step, loop["num_update_steps_per_epoch"])
             if epoch > loop["epoch"] or trainer.state.global_step >= trainer.state.max_steps:
                 return
+            self._epoch = loop["epoch"]
             skipped = done * trainer.args.gradient_accumulation_steps
             # The stock Trainer skips batches only if it is told of a checkpoint.
             loop.update(
@@ -122,10 +147,6 @@ class ElasticTraining:
 
     def _join(self, loader: Any) -> None:
         trainer, state = self._trainer, self._trainer.state
-        if trainer.num_examples(loader) > len(trainer.train_dataset):
-            raise unsupported(
-                "a training loader with other data", "each slot reads its share of train_dataset"
-            )
         objects = {"the scheduler": trainer.lr_scheduler, "the Trainer": self}
         if trainer.accelerator.scaler is not None:
             objects["the loss scaler"] = trainer.accelerator.scaler

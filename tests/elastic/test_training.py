@@ -265,7 +265,9 @@ def test_a_trainer_that_was_left_behind_rejoins_at_the_place_of_the_others(tmp_p
     (first, steps, rows), _, (last, own_steps, own_rows) = hosts.run(3, _trainer, str(tmp_path))
     assert torch.equal(first, last)
     assert steps == list(range(1, 13)) and own_steps == [1, 8, 9, 10, 11, 12]
-    assert own_rows == [row + 2 for row in rows[:4] + rows[12:]]
+    orders = [torch.randperm(15, generator=torch.Generator().manual_seed(42 + epoch)) for epoch in range(4)]
+    first_slot, last_slot = (torch.cat(orders)[slot::3].tolist() for slot in (0, 2))
+    assert rows == first_slot and own_rows == last_slot[:4] + last_slot[12:]
     assert sorted(path.name for path in tmp_path.iterdir()) == ["final-0", "slot-0", "slot-1", "slot-2"]
     assert (tmp_path / "slot-2/checkpoint-8/trainer_state.json").exists()
 

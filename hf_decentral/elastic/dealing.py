@@ -1,0 +1,80 @@
+"""Deal the batches of a script's own sampler to all slots, as Accelerate deals them to the workers of DDP."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+from accelerate import Accelerator
+from accelerate.data_loader import BatchSamplerShard, DataLoaderShard
+
+from hf_decentral.elastic.config import ElasticConfig
+
+
+def deal_batches(
+    build: Callable[[], Any],
+    accelerator: Accelerator,
+    config: ElasticConfig,
+    seed: int,
+    epoch: Callable[[], int],
+) -> Any | None:
+    """Return a loader with this process's share of every global batch.
+
+    Args:
+        build: returns a loader that the Accelerator has prepared. If it has not, the result is None.
+        epoch: returns the present epoch, which seeds the order on all hosts alike.
+    """
+    state, own = accelerator.state, (accelerator.num_processes, accelerator.process_index)
+    total = config.slots * own[0]
+    state.num_processes, state.process_index = total, config.slot * own[0] + own[1]
+    try:
+        with _seeded(seed):
+            loader = build()
+    finally:
+        state.num_processes, state.process_index = own
+    if total == 1:
+        return loader
+    shard = loader.batch_sampler if isinstance(loader, DataLoaderShard) else None
+    if not isinstance(shard, BatchSamplerShard) or shard.num_processes != total:
+        return None
+    shard.batch_sampler = _SeededBatches(shard.batch_sampler, lambda: seed + epoch())
+    return loader
+
+
+class _SeededBatches:
+    """A batch sampler whose order is the same on all hosts, though each has its own random numbers."""
+
+    def __init__(self, batches: Any, seed: Callable[[], int]) -> None:
+        self._batches, self._seed = batches, seed
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__dict__.get("_batches"), name)
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        seed, sampler = self._seed(), getattr(self._batches, "sampler", self._batches)
+        if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+            generator.manual_seed(seed)
+        with _seeded(seed):
+            return iter([list(batch) for batch in self._batches])
+
+
+@contextmanager
+def _seeded(seed: int) -> Iterator[None]:
+    """Seed the global generators of Python, NumPy and torch on the CPU, and restore them afterwards."""
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    random.seed(seed)
+    np.random.seed(seed % 2**32)
+    torch.default_generator.manual_seed(seed)
+    try:
+        yield
+    finally:
+        random.setstate(states[0])
+        np.random.set_state(states[1])
+        torch.set_rng_state(states[2])
