@@ -13,6 +13,17 @@ TEXT_ADVICE = "name the column that holds the text with --text_column"
 TRANSLATION = "translation"
 
 
+class Number(str):
+    """The text of a cell that a JSON file holds as a number."""
+
+
+class JsonFloat(float):
+    """A float that keeps its spelling: ``1.50`` must not become ``1.5`` in a sentence."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
 @dataclass(frozen=True)
 class Columns:
     """The columns to read.
@@ -43,11 +54,27 @@ class Columns:
         names = (*self.names, TRANSLATION) if self.languages else self.names
         return sorted({self.find(name, keys) for name in names}.intersection(keys))
 
-    def texts(self, row: Mapping[str, Any], place: str) -> list[str]:
-        """Return the row's text in each of the columns; ``place`` names the row in errors."""
+    def texts(self, row: Mapping[str, Any], place: str, *, numbers: bool = False) -> list[str]:
+        """Return the row's text in each of the columns.
+
+        Args:
+            row: its cells by name.
+            place: names the row in errors.
+            numbers: return JSON numbers as `Number` instead of refusing them.
+        """
         nested = row.get(self.find(TRANSLATION, row)) if self.languages else None
         kind, cells = ("language", nested) if isinstance(nested, dict) else ("column", row)
-        return [text_of(cells, self.find(name, cells), place, kind, self.advice) for name in self.names]
+        keys = [self.find(name, cells) for name in self.names]
+        return [
+            (numbers and _spell_number(cells.get(key))) or text_of(cells, key, place, kind, self.advice)
+            for key in keys
+        ]
+
+
+def _spell_number(value: Any) -> Number | None:
+    if isinstance(value, JsonFloat):
+        return Number(value.text)
+    return Number(value) if type(value) is int else None  # a bool is an int too
 
 
 def _fold(name: str) -> str:

@@ -26,18 +26,22 @@ __all__ = ["ALIASES", "Corpus", "documents", "empty", "load_splits", "records", 
 TINY = Path(__file__).parent / "tiny" / "text.txt"
 # Beside files like these, CSV and JSON files are usually metadata, and are not read.
 SUFFIXES = (".txt", ".jsonl", ".parquet")
+# Read beside .txt files, or alone. Beside tables, Markdown is usually their documentation.
+MARKDOWN = (".md", ".markdown")
 # Splits to validate on, the best first; test data serves where there is no other.
 HELD_OUT = ("validation", "valid", "val", "dev", "test")
 # Ends the fingerprint of local files. Raise it when the same files would give other documents or splits.
 READER_VERSION = " reader 2"
 
-_FORMATS = "a .txt, .jsonl, .json, .csv, .tsv (also .gz, .bz2, .xz) or .parquet file"
+_FORMATS = "a .txt, .md, .jsonl, .json, .csv, .tsv (also .gz, .bz2, .xz) or .parquet file"
 
 # A plain text file says nothing of where its documents end. It is cut at the first blank line after this
 # many characters, so that some of it can be held out for validation.
 DOCUMENT_CHARACTERS = 8_000
 # A longer line of it is read in pieces: a file without any line end must not be read into memory whole.
 LINE_BYTES = 1_000_000
+# Files up to this size are checked for text before the splits are chosen; larger ones when they are read.
+_SMALL_BYTES = 1_024
 
 
 @dataclass(frozen=True)
@@ -101,10 +105,22 @@ def resolve(dataset: str | None, text_column: str = "text", *, streaming: bool =
 
 def _local(name: str, path: Path, column: str) -> Corpus:
     files = _files(path)
-    train, valid = folders.text_splits(path, files) if path.is_dir() else (files, [])
+    train, valid = _split_folder(path, files, column) if path.is_dir() else (files, [])
+    reported: set[Path] = set()
 
     def read(files: list[Path]) -> Iterator[str]:
-        return itertools.chain.from_iterable(documents(file, column) for file in files)
+        found = False
+        for file in files:
+            texts = _read_documents(file, column)
+            if first := next(texts, ""):
+                found = True
+                yield first
+                yield from texts
+            elif len(files) > 1 and file not in reported:
+                reported.add(file)
+                folders.warn(path, [file], "no text, skipped")
+        if not found:
+            raise empty(str(files[0] if len(files) == 1 else path))
 
     return Corpus(
         name,
@@ -114,12 +130,46 @@ def _local(name: str, path: Path, column: str) -> Corpus:
     )
 
 
+def _split_folder(folder: Path, files: list[Path], column: str) -> tuple[list[Path], list[Path]]:
+    """Return the training and validation files that are not blank."""
+    blank = {file for file in files if _is_blank(file, column)}
+    train, valid = folders.text_splits(folder, files, blank)
+    if not train:
+        raise DataError(
+            f"{str(folder)!r} holds no text to train on",
+            "expected at least one document outside the validation and test files",
+            "check whether its files were written or copied completely",
+        )
+    folders.warn(folder, sorted(blank), "no text, skipped")
+    return train, valid
+
+
+def _is_blank(file: Path, column: str) -> bool:
+    try:
+        return file.stat().st_size <= _SMALL_BYTES and not any(_read_documents(file, column))
+    except (OSError, DataError):  # reported if the file is used
+        return False
+
+
+def _list_folder(folder: Path) -> list[Path]:
+    """Return the files of a folder that hold its text, and warn about the others."""
+    visible = [
+        file
+        for file in folders.list_files(folder)
+        if not (folders.is_notice(file) and decoding.extension(file) in MARKDOWN)
+    ]
+    preferred = (*SUFFIXES, *MARKDOWN) if folders.select_files(visible, (".txt",)) else SUFFIXES
+    if files := folders.select_files(visible, preferred, readers.EXTENSIONS, MARKDOWN):
+        folders.warn_skipped(folder, visible, files)
+    return files
+
+
 def _files(path: Path) -> list[Path]:
     """The files to read, sorted: ``path`` itself, or all of a known form below the folder ``path``."""
     if path.is_dir():
-        files = folders.data_files(path, SUFFIXES, readers.EXTENSIONS)
+        files = _list_folder(path)
     else:
-        files = [path] if decoding.extension(path) in (*SUFFIXES, *readers.EXTENSIONS) else []
+        files = [path] if decoding.extension(path) in (*SUFFIXES, *MARKDOWN, *readers.EXTENSIONS) else []
     if not files:
         raise DataError(
             f"{str(path)!r} holds no text, or has no known ending",
@@ -133,24 +183,28 @@ def documents(path: Path, column: str) -> Iterator[str]:
     """Read the documents of one file, in order; blank ones, and null, are left out.
 
     Args:
-        path: a .txt file, or one that `readers` reads.
+        path: a .txt or .md file, or one that `readers` reads.
         column: the column, or JSON key, that holds the text.
 
     Raises:
         DataError: unreadable, empty, binary, not UTF-8, no JSON, no such column.
     """
+    texts = _read_documents(path, column)
+    if not (first := next(texts, "")):
+        raise empty(str(path))
+    yield first
+    yield from texts
+
+
+def _read_documents(path: Path, column: str) -> Iterator[str]:
     if decoding.extension(path) in readers.EXTENSIONS:
         texts: Iterator[str] = (text for (text,) in readers.read(path, Columns((column,))))
     else:
         texts = _text(path)
-    blank = True
     for text in texts:
         if text.strip():
-            blank = False
             # JSON can escape half a character, which tokenizers refuse.
             yield text if decoding.is_unicode(text) else decoding.SURROGATES.sub("\ufffd", text)
-    if blank:
-        raise empty(str(path))
 
 
 def _text(path: Path) -> Iterator[str]:

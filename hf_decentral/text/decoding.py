@@ -35,7 +35,15 @@ def extension(path: Path) -> str:
     return uncompressed(path).suffix.lower()
 
 
-def lines(path: Path, limit: int = -1, *, universal: bool = False) -> Iterator[tuple[int, str]]:
+def whole_lines(path: Path, longest: int) -> Iterator[tuple[int, str]]:
+    """Yield what `lines` does, but refuse a line of more than ``longest`` characters before it is read."""
+    for number, line in lines(path, longest + 1):
+        if len(line) > longest:
+            raise too_long(path, f"line {number}", longest)
+        yield number, line
+
+
+def lines(path: Path, limit: int, *, universal: bool = False) -> Iterator[tuple[int, str]]:
     """Yield the number (from 1) and text of each line, with its line end.
 
     Args:
@@ -64,6 +72,8 @@ def lines(path: Path, limit: int = -1, *, universal: bool = False) -> Iterator[t
             'save it as UTF-8 ("CSV UTF-8" in Excel), or convert it: `iconv -f WINDOWS-1252 -t UTF-8`, or '
             "`-f UTF-16LE`",
         ) from error
+    except MemoryError as error:
+        raise out_of_memory(path, number) from error
     except Exception as error:  # the errors of the decompressors have no common base
         raise unreadable(path, error) from error
 
@@ -92,6 +102,24 @@ def is_unicode(text: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def too_long(path: Path, part: str, longest: int) -> DataError:
+    """Return the error for a line or JSON value that exceeds its limit."""
+    return DataError(
+        f"{part} of {str(path)!r} is longer than the limit of {longest:,} characters",
+        "expected one row on each line",
+        "check the file's format and line ends, or split the row; plain text in a .txt file has no limit",
+    )
+
+
+def out_of_memory(path: Path, number: int) -> DataError:
+    """Return the error for a line or JSON value that is within its limit, but too large for this process."""
+    return DataError(
+        f"the row at line {number} of {str(path)!r} does not fit into memory",
+        "expected rows that can be read one at a time",
+        "save the data as JSON lines, with one row on each line",
+    )
 
 
 def unreadable(path: Path, cause: Exception) -> DataError:

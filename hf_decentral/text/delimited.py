@@ -23,7 +23,7 @@ Warn = Callable[[str], None]
 SEPARATORS = "\t;|,"
 # The header is looked for among this many lines that are not blank.
 HEADER_LINES = 20
-# The csv module's default of 131,072 is less than a long document.
+# The limit of a cell and of a line. The csv module's default of 131,072 is less than a long document.
 CELL_CHARACTERS = 1 << 24
 
 _QUOTED = r'"[^"]*(?:""[^"]*)*"'
@@ -117,7 +117,7 @@ def read(path: Path, columns: Columns, warn: Warn) -> Iterator[list[str]]:
 
 
 def _lines(path: Path) -> Iterator[tuple[int, str]]:
-    for number, line in decoding.lines(path):
+    for number, line in decoding.whole_lines(path, CELL_CHARACTERS):
         yield number, line.lstrip("\ufeff").rstrip("\r\n").replace("\r", " ")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from hf_decentral.text import decoding
@@ -25,23 +25,41 @@ _EXPLICIT = re.compile(r"(?:^|\.)(train|validation|valid|val|dev|test)(?:[-_]?\d
 _WORD = re.compile(rf"(?<![^\W\d_])({'|'.join(WORDS)})(?![^\W\d_])")
 
 
-def data_files(folder: Path, *preferred: Sequence[str]) -> list[Path]:
-    """Return the sorted files below a folder, of the first group of extensions that has data."""
-    visible = [
+def list_files(folder: Path) -> list[Path]:
+    """Return the sorted files below a folder, without hidden ones and metadata."""
+    return [
         file
         for file in sorted(folder.rglob("*"))
         if not any(part.startswith((".", "__MACOSX", "~$")) for part in file.relative_to(folder).parts)
         and file.name not in _METADATA
         and file.is_file()
     ]
+
+
+def is_notice(file: Path) -> bool:
+    """Return whether a file is a README or a licence."""
+    return file.stem.lower() in _NOTICES
+
+
+def select_files(files: Sequence[Path], *preferred: Sequence[str]) -> list[Path]:
+    """Return the files of the first group of extensions that has data."""
     for extensions in preferred:
-        files = [file for file in visible if decoding.extension(file) in extensions]
-        if any(file.stem.lower() not in _NOTICES for file in files):
-            others = sorted(set(visible).difference(files))
-            skipped = [file for file in others if _EXPLICIT.search(file.name.lower())]
-            _warn(folder, skipped, f"not read, because only {', '.join(extensions)} files are")
-            return files
+        selected = [file for file in files if decoding.extension(file) in extensions]
+        if not all(map(is_notice, selected)):
+            return selected
     return []
+
+
+def warn_skipped(folder: Path, files: Sequence[Path], read: Collection[Path]) -> None:
+    """Name the files that are not read, other than READMEs and licences."""
+    skipped = [file for file in sorted(set(files).difference(read)) if not is_notice(file)]
+    extensions = ", ".join(sorted({decoding.extension(file) for file in read}))
+    warn(folder, skipped, f"not read; the data is taken from {len(read)} of the {extensions} files")
+
+
+def has_split(folder: Path, file: Path) -> bool:
+    """Return whether a file's path mentions a split."""
+    return bool(_split(folder, file)[0])
 
 
 def _split(folder: Path, file: Path) -> tuple[str, str]:
@@ -56,8 +74,8 @@ def _split(folder: Path, file: Path) -> tuple[str, str]:
     return "", ""
 
 
-def text_splits(folder: Path, files: list[Path]) -> tuple[list[Path], list[Path]]:
-    """Return the training and validation files of a folder of documents.
+def text_splits(folder: Path, files: list[Path], blank: Collection[Path]) -> tuple[list[Path], list[Path]]:
+    """Return the training and validation files of a folder of documents, without the ``blank`` ones.
 
     Documents have arbitrary titles, so ``turing_test.txt`` is held out only beside ``turing_train.txt``,
     ``train.txt`` or ``train/``.
@@ -71,8 +89,9 @@ def text_splits(folder: Path, files: list[Path]) -> tuple[list[Path], list[Path]
     train, valid, test = splits.values()
     if not train:  # a lone valid.jsonl is a dataset like any other
         train, valid, test = files, [], []
+    train, valid, test = ([file for file in part if file not in blank] for part in (train, valid, test))
     doubtful = [file for file in train if named[file][0] in ("validation", "test")]
-    _warn(folder, doubtful, "used for training; to hold a file out, name it valid.* beside a training file")
+    warn(folder, doubtful, "used for training; to hold a file out, name it valid.* beside a training file")
     _report(folder, {"train": train, "validation": valid or test, "unused": test if valid else []})
     return train, valid or test
 
@@ -86,10 +105,10 @@ def pair_splits(folder: Path, files: list[Path]) -> dict[str, list[Path]]:
         if original == file:
             splits[_split(folder, file)[0]].append(file)
         else:
-            _warn(folder, [file], f"not read, because it looks like a copy of {original.name}")
+            warn(folder, [file], f"not read, because it looks like a copy of {original.name}")
     unnamed = splits.pop("")
     if splits["train"]:
-        _warn(folder, unnamed, "not read; put one of train, valid and test in the name")
+        warn(folder, unnamed, "not read; put one of train, valid and test in the name")
     else:
         splits["train"] = unnamed
     _report(folder, splits)
@@ -102,7 +121,8 @@ def _report(folder: Path, splits: Mapping[str, Sequence[Path]]) -> None:
     logger.info("%s: %s", folder, "; ".join(parts))
 
 
-def _warn(folder: Path, files: Sequence[Path], text: str) -> None:
+def warn(folder: Path, files: Sequence[Path], text: str) -> None:
+    """Log a warning about some files of a folder, if there are any."""
     if files:
         logger.warning("%s: %s: %s", folder, _listed(folder, files), text)
 

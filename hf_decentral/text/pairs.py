@@ -1,6 +1,7 @@
 """Sentence pairs: from files, from a dataset, or the small set of the package, as two columns of text.
 
 Rows are either ``{"translation": {"en": "…", "de": "…"}}`` or hold the two sentences in two named columns.
+A corpus may also have one file for each language (`parallel`).
 """
 
 from __future__ import annotations
@@ -10,12 +11,12 @@ import itertools
 import json
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import DataError, SettingsError, out_of_range
-from hf_decentral.text import corpus, decoding, folders, hub, packing, readers
+from hf_decentral.text import corpus, decoding, folders, hub, packing, parallel, readers
 from hf_decentral.text.columns import Columns
 
 logger = logging.getLogger(__name__)
@@ -69,7 +70,7 @@ def load_pairs(
     Args:
         source_lang, target_lang: languages to translate from and to, for example ``en`` and ``de``; the code
             without the region is tried too (``en_XX``: ``en``).
-        train, validation, test: JSON, JSONL, CSV, TSV or Parquet files; a split without one is left out.
+        train, validation, test: JSON, JSONL, CSV, TSV, Parquet or Moses files; a split may have none.
         dataset_name: a dataset of the hub (``wmt/wmt14``), or a folder of such files, named by split.
         dataset_config: its configuration (``de-en``).
         source_column, target_column: the two columns, if not named as the languages; numbers if no header.
@@ -88,7 +89,7 @@ def load_pairs(
     if limit is not None and limit < 1:
         raise out_of_range("limit", limit, "a number of rows, from 1 on", "leave it out to read all")
     sides = _sides(source_lang, target_lang, source_column, target_column)
-    files = _files(dataset_name, train=train, validation=validation, test=test)
+    files = _files(dataset_name, sides, train=train, validation=validation, test=test)
     if dataset_name is not None:
         splits = _dataset(dataset_name, dataset_config, sides, limit)
     else:
@@ -99,7 +100,7 @@ def load_pairs(
     return datasets.DatasetDict(splits)
 
 
-def _files(dataset_name: str | None, **files: str | Path | None) -> dict[str, Path]:
+def _files(dataset_name: str | None, sides: Columns, **files: str | Path | None) -> dict[str, Path]:
     paths = {split: Path(path).expanduser() for split, path in files.items() if path is not None}
     if paths and dataset_name is not None:
         raise SettingsError(
@@ -108,18 +109,21 @@ def _files(dataset_name: str | None, **files: str | Path | None) -> dict[str, Pa
             "leave one of them out",
         )
     for path in paths.values():
-        _check_file(path)
+        _check_file(path, sides)
     return paths
 
 
-def _check_file(path: Path) -> None:
+def _check_file(path: Path, sides: Columns) -> None:
     if not path.is_file():
         given, advice = f"there is no file {str(path)!r}", "check the path; give a folder as --dataset_name"
-    elif decoding.extension(path) not in SUFFIXES:
-        given = f"{str(path)!r} has no known ending"
-        advice = "export a spreadsheet as CSV; join one file per language with `paste a.en a.de > a.tsv`"
-    else:
+    elif decoding.extension(path) in SUFFIXES or len(parallel.find_files(path, sides)) == 2:
         return
+    elif parallel.is_side(path, sides):
+        raise parallel.missing_side(path, sides)
+    else:
+        given = f"{str(path)!r} has no known ending"
+        names = " and ".join(f"{path.stem}.{name}" for name in sides.names)
+        advice = f"export a spreadsheet as CSV; name one file for each language {names}"
     raise DataError(given, "expected .jsonl, .json, .csv, .tsv (also .gz, .bz2, .xz) or .parquet", advice)
 
 
@@ -142,11 +146,12 @@ def _read(paths: Sequence[Path], sides: Columns, limit: int | None) -> Any:
     """Return the pairs of the files as a dataset that is memory-mapped from the cache."""
     import datasets
 
-    files = [(path.resolve(), folders.stamps(path, [path])) for path in paths]
+    groups = [parallel.find_files(path, sides) for path in paths]
+    files = [(path.resolve(), folders.stamps(path, [path])) for group in groups for path in group]
     name = packing.key(form=FORM, files=files, columns=sides.names, languages=sides.languages, limit=limit)
     folder = packing.once(
         Path(datasets.config.HF_DATASETS_CACHE) / "hf_decentral_pairs" / name,
-        lambda aside: _write(paths, sides, limit, aside),
+        lambda aside: _write(groups, sides, limit, aside),
         lambda there: (there / "pairs.arrow").exists() and (there / "warnings.json").exists(),
     )
     # Warnings are cached too: the rank that read the files may not be the one that logs.
@@ -155,12 +160,23 @@ def _read(paths: Sequence[Path], sides: Columns, limit: int | None) -> Any:
     return datasets.Dataset.from_file(str(folder / "pairs.arrow"))
 
 
-def _write(paths: Sequence[Path], sides: Columns, limit: int | None, folder: Path) -> None:
+def _read_rows(groups: Sequence[Sequence[Path]], sides: Columns, warnings: list[str]) -> Iterator[list[str]]:
+    """Yield the pairs of each group, which is one table or one file for each language."""
+    for files in groups:
+        rows = parallel.read(*files) if len(files) == 2 else readers.read(files[0], sides, warnings.append)
+        if first := next(rows, None):
+            yield first
+            yield from rows
+        else:
+            warnings.append(f"{files[0]}: no pairs, skipped")
+
+
+def _write(groups: Sequence[Sequence[Path]], sides: Columns, limit: int | None, folder: Path) -> None:
     import pyarrow  # type: ignore[import-untyped]
 
     warnings: list[str] = []
-    every_row = (row for path in paths for row in readers.read(path, sides, warnings.append))
-    rows, count = itertools.islice(every_row, limit), 0
+    paths = [path for files in groups for path in files]
+    rows, count = itertools.islice(_read_rows(groups, sides, warnings), limit), 0
     schema = pyarrow.schema({"source": pyarrow.string(), "target": pyarrow.string()})
     with (
         (folder / "pairs.arrow").open("wb") as file,
@@ -183,10 +199,10 @@ def _cleaned(pairs: list[list[str]]) -> dict[str, list[str]]:
 def _dataset(name: str, config: str | None, sides: Columns, limit: int | None) -> dict[str, Any]:
     path = Path(name).expanduser()
     if path.is_file():
-        _check_file(path)
+        _check_file(path, sides)
         return {"train": _read([path], sides, limit)}
     if path.is_dir():
-        if files := _folder(path, config):
+        if files := _folder(path, config, sides):
             return {split: _read(paths, sides, limit) for split, paths in files.items()}
     elif hub.is_path(name):
         raise DataError(
@@ -208,7 +224,7 @@ def _wmt_config(name: str, sides: Columns) -> str | None:
     return None
 
 
-def _folder(folder: Path, config: str | None) -> dict[str, list[Path]]:
+def _folder(folder: Path, config: str | None, sides: Columns) -> dict[str, list[Path]]:
     """Return the files of each split; none if only `datasets` can read the folder."""
     if hub.is_saved(folder):
         return {}
@@ -222,8 +238,30 @@ def _folder(folder: Path, config: str | None) -> dict[str, list[Path]]:
         folder /= config
     elif config not in (None, "default"):
         logger.warning("%s has no configuration %r; the whole folder is read", folder, config)
-    files = folders.data_files(folder, readers.EXTENSIONS, (".arrow", ".zip", ".zst"), SUFFIXES)
-    return folders.pair_splits(folder, files) if files and decoding.extension(files[0]) in SUFFIXES else {}
+    files = _list_folder(folder, sides)
+    return folders.pair_splits(folder, files) if files else {}
+
+
+def _list_folder(folder: Path, sides: Columns) -> list[Path]:
+    """Return a folder's tables, else the source files of its parallel corpora, and warn about the rest."""
+    visible = folders.list_files(folder)
+    corpora = dict(parallel.match_files(visible, sides))
+    both_sides = {*corpora, *corpora.values()}
+    others = [file for file in visible if file not in both_sides]
+    # Beside a parallel corpus, a .txt file is only a table if it is named as a split.
+    named = [file for file in others if folders.has_split(folder, file) and not parallel.is_side(file, sides)]
+    if corpora and not (
+        folders.select_files(others, readers.EXTENSIONS) or folders.select_files(named, SUFFIXES)
+    ):
+        folders.warn_skipped(folder, visible, both_sides)
+        return list(corpora)
+    files = folders.select_files(others, readers.EXTENSIONS, (".arrow", ".zip", ".zst"), SUFFIXES)
+    if files and decoding.extension(files[0]) in SUFFIXES:
+        folders.warn_skipped(folder, visible, files)
+        return files
+    if not files and (lone := [file for file in others if parallel.is_side(file, sides)]):
+        raise parallel.missing_side(lone[0], sides)
+    return []
 
 
 def _loaded(name: str, config: str | None, sides: Columns, limit: int | None) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from typing import Any
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, delimited
-from hf_decentral.text.columns import Columns
+from hf_decentral.text.columns import Columns, JsonFloat, Number
 
 logger = logging.getLogger(__name__)
 
@@ -24,8 +24,13 @@ JSON = (".jsonl", ".ndjson", ".json")
 EXTENSIONS = (".parquet", *JSON, ".tsv", ".csv")
 # Characters of a JSON array that are read at a time.
 BLOCK = 1 << 16
+# The longest JSON line or array item, and the longest object of a .json file, which may be a whole table.
+ROW_CHARACTERS, TABLE_CHARACTERS = 1 << 26, 1 << 30
+# A column with numbers but no text in this many rows is taken for the wrong column.
+SAMPLE_ROWS = 1_000
 
-_DECODER = json.JSONDecoder(strict=False)  # accepts raw control characters in strings
+# Not strict: accepts raw control characters in strings.
+_DECODER = json.JSONDecoder(strict=False, parse_float=JsonFloat)
 _NOT_JSON_LINES = re.compile(r"\s*(?:\[\s*[{\]]|\{\s*\n|\{.*[\[{] *\r?\n)")
 _NEXT_VALUE = re.compile(r"[^\s,]|\Z")
 
@@ -40,7 +45,7 @@ def read(path: Path, columns: Columns, warn: delimited.Warn = logger.warning) ->
     if extension == ".parquet":
         return _parquet(path, columns)
     if extension in JSON:
-        return _json(path, columns)
+        return _refuse_numeric_columns(_json(path, columns), path, columns)
     return delimited.read(path, columns, warn)
 
 
@@ -64,7 +69,22 @@ def _json(path: Path, columns: Columns) -> Iterator[list[str]]:
     for line, record in records(path):
         for row in _unnest(record, columns) if nested else [record]:
             if row:
-                yield columns.texts(row, f"line {line} of {name}")
+                yield columns.texts(row, f"line {line} of {name}", numbers=True)
+
+
+def _refuse_numeric_columns(rows: Iterator[list[str]], path: Path, columns: Columns) -> Iterator[list[str]]:
+    """Yield the rows as plain text, unless a column holds only numbers, such as ids or labels."""
+    kinds: list[set[type]] = [set() for _ in columns.names]
+    for row in itertools.islice(rows, SAMPLE_ROWS):
+        for seen, cell in zip(kinds, row, strict=True):
+            if cell:
+                seen.add(type(cell))
+        yield list(map(str, row))
+    for name, seen in zip(columns.names, kinds, strict=True):
+        if seen == {Number}:
+            given = f"column {name!r} of {str(path)!r} holds only numbers"
+            raise DataError(given, f"expected some text in the first {SAMPLE_ROWS:,} rows", columns.advice)
+    yield from (list(map(str, row)) for row in rows)
 
 
 def _unnest(record: dict[str, Any], columns: Columns) -> list[dict[str, Any]]:
@@ -87,13 +107,19 @@ def records(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
         yield number, value
 
 
+def _longest_object(path: Path) -> int:
+    return TABLE_CHARACTERS if decoding.extension(path) == ".json" else ROW_CHARACTERS
+
+
 def _json_lines(path: Path) -> Iterator[tuple[int, Any]]:
-    for number, line in decoding.lines(path):
-        if line := line.lstrip("\ufeff").strip():
-            try:
-                yield number, _DECODER.decode(line)
-            except (ValueError, RecursionError) as error:
-                raise _no_object(path, number, _cause(error)) from error
+    for number, line in decoding.whole_lines(path, _longest_object(path)):
+        try:
+            if text := line.lstrip("\ufeff").strip():
+                yield number, _DECODER.decode(text)
+        except (ValueError, RecursionError) as error:
+            raise _no_object(path, number, _cause(error)) from error
+        except MemoryError as error:
+            raise decoding.out_of_memory(path, number) from error
 
 
 def _json_values(path: Path) -> Iterator[tuple[int, Any]]:
@@ -108,7 +134,13 @@ def _json_values(path: Path) -> Iterator[tuple[int, Any]]:
             continue
         try:
             value, position = _DECODER.raw_decode(text, start)
-        except (ValueError, RecursionError) as error:
+        except RecursionError as error:
+            raise _no_object(path, number, _cause(error)) from error
+        except ValueError as error:
+            longest = ROW_CHARACTERS if in_array else _longest_object(path)
+            if len(text) - start > longest:
+                part = f"the unfinished or malformed value ({_cause(error)}) at line {number}"
+                raise decoding.too_long(path, part, longest) from error
             # The value may only be incomplete. Doubling keeps the retries linear in its length.
             if more := _take(pieces, max(BLOCK, len(text) - start)):
                 text, position = text[start:] + more, 0
@@ -133,7 +165,7 @@ def _take(pieces: Iterator[str], characters: int) -> str:
 def _cause(error: Exception) -> str:
     if isinstance(error, json.JSONDecodeError):  # its own line number is relative to the buffer
         return f"{error.msg}: {error.doc[max(0, error.pos - 20) : error.pos + 20]!r}"
-    return str(error)
+    return "it is nested too deeply" if isinstance(error, RecursionError) else str(error)
 
 
 def _no_object(path: Path, number: int, cause: str) -> DataError:

@@ -87,7 +87,7 @@ BAD = {
     "torn.jsonl": (b'{"text": "a"}\n{"text": "b\n', "Line 2 of"),
     "list.jsonl": (b"[1, 2]\n", "it is a list"),
     "key.jsonl": (b'{"body": "a"}\n', "no column 'text'"),
-    "number.jsonl": (b'{"text": 3}\n', "holds int values"),
+    "number.jsonl": (b'{"text": 3}\n', "holds only numbers"),
 }
 
 
@@ -221,3 +221,41 @@ def test_tables_are_read_where_a_folder_has_no_other_text(tmp_path: Path) -> Non
     assert list(corpus.resolve(str(tmp_path)).documents(0)) == ["one,\n\ntwo", "None", "half \ufffd"]
     readme.rename(tmp_path / "book.txt")
     assert list(corpus.resolve(str(tmp_path)).documents(0)) == ["about"]
+
+
+def test_markdown_is_read_beside_text_and_skipped_files_are_named(tmp_path: Path, caplog) -> None:
+    write(tmp_path / "a.txt", "The river runs past the mill.\n")
+    heron = write(tmp_path / "b.md", "# Herons\nA heron waits there.\n")
+    write(tmp_path / "c.csv", "text\nA swan passes.\n")
+    write(tmp_path / "d.pdf", "x")
+    write(tmp_path / "README.md", "about")
+    texts = ["The river runs past the mill.", "# Herons\nA heron waits there."]
+    assert list(corpus.resolve(str(tmp_path)).documents(0)) == texts
+    assert "c.csv, d.pdf: not read" in caplog.text and "README" not in caplog.text
+    assert list(corpus.resolve(str(heron)).documents(0)) == texts[1:]
+    (tmp_path / "a.txt").unlink()
+    assert list(corpus.resolve(str(tmp_path)).documents(0)) == ["A swan passes."]
+    assert "b.md, d.pdf: not read" in caplog.text
+    (tmp_path / "c.csv").unlink()
+    assert list(corpus.resolve(str(tmp_path)).documents(0)) == texts[1:]
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [("b.txt", ""), ("b.txt", "\ufeff\r\n"), ("b.txt", " " * 2000), ("b.jsonl.gz", ""), ("valid.txt", "")],
+    ids=["empty", "mark", "spaces", "compressed", "validation"],
+)
+def test_a_blank_file_in_a_folder_is_skipped_with_one_warning(tmp_path: Path, caplog, name, content) -> None:
+    write(tmp_path / "a.txt", "The river runs past the mill.\n")
+    write(tmp_path / name, content)
+    found = corpus.resolve(str(tmp_path))
+    assert list(found.documents(0)) == list(found.documents(0)) == ["The river runs past the mill."]
+    assert found.held_out is None and caplog.text.count(f"{name}: no text, skipped") == 1
+
+
+@pytest.mark.parametrize("spaces", [0, 2000])
+def test_validation_text_never_replaces_blank_training_text(tmp_path: Path, spaces: int) -> None:
+    write(tmp_path / "train.txt", " " * spaces)
+    write(tmp_path / "valid.txt", "held out")
+    with pytest.raises(DataError, match="holds no text"):
+        list(corpus.resolve(str(tmp_path)).documents(0))

@@ -95,7 +95,8 @@ BAD = {
     "deep.jsonl": (b'{"a": ' + b"[" * 200_000, r"line 1 of"),
     "zero.jsonl": (lines(*ROWS) + b"\0\0", "zero bytes"),
     "latin.jsonl": (lines(*ROWS) + b'{"en": "\xf6"}\n', "not UTF-8.*line 4"),
-    "number.jsonl": (lines(*ROWS) + lines((1, "Eins.")), r"'en' of line 4 of .*holds int values"),
+    "bool.jsonl": (lines(*ROWS) + lines((True, "Wahr.")), r"'en' of line 4 of .*holds bool values"),
+    "ids.jsonl": (lines((1, "Eins."), (None, "Nichts."), (2.5, "Zwei.")), r"'en' of .*holds only numbers"),
     "language.jsonl": (b'{"translation": {"en": "a", "fr": "b"}}', r"no language 'de'(.|\n)*'en', 'fr'"),
     "columns.jsonl": (
         b'{"en": "a", "german": "b"}',
@@ -270,3 +271,58 @@ def test_ids_get_their_owner(monkeypatch: pytest.MonkeyPatch, name: str, expecte
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     with pytest.raises(DataError, match=expected):
         load_pairs("en", "de", dataset_name=name)
+
+
+def test_json_numbers_are_read_as_written(tmp_path: Path) -> None:
+    raw = '{"en": 1.50, "de": "1,50"}\n{"en": "Open", "de": "Öffnen"}\n'
+    raw += '{"en": 2024, "de": 2024}\n{"en": 0, "de": 1e3}'
+    result = load_pairs("en", "de", train=write(tmp_path / "numbers.jsonl", raw.encode()))
+    assert rows(result["train"]) == [("1.50", "1,50"), ("Open", "Öffnen"), ("2024", "2024"), ("0", "1e3")]
+
+
+def test_an_empty_shard_is_named(tmp_path: Path, caplog) -> None:
+    write(tmp_path / "train-0.csv", b"")
+    write(tmp_path / "train-1.csv", NONE)
+    assert rows(load_pairs("en", "de", dataset_name=str(tmp_path))["train"]) == NONE_ROWS
+    assert "train-0.csv: no pairs, skipped" in caplog.text
+
+
+MOSES_ROWS = [("Open", "Öffnen"), ('"Close it', "Schließen")]
+
+
+def write_moses(folder: Path, pattern: str = "train.{}") -> tuple[Path, Path]:
+    english = write(folder / pattern.format("en"), 'Open\n"Close\u2028it\n\n'.encode())
+    return english, write(folder / pattern.format("de"), "Öffnen\r\nSchließen".encode("utf-16"))
+
+
+@pytest.mark.parametrize("pattern", ["train.{}", "Europarl.de-en.{}.gz", "train.{}.txt"])
+def test_moses_files_are_read_as_a_folder_or_by_either_name(tmp_path: Path, pattern: str) -> None:
+    _, german = write_moses(tmp_path, pattern)
+    assert rows(load_pairs("en", "de", dataset_name=str(tmp_path))["train"]) == MOSES_ROWS
+    assert rows(load_pairs("en_XX", "de_DE", test=german)["test"]) == MOSES_ROWS
+    assert rows(load_pairs("de", "en", test=german)["test"]) == [pair[::-1] for pair in MOSES_ROWS]
+
+
+def test_moses_folders_have_splits_and_tables_come_first(tmp_path: Path, caplog) -> None:
+    write_moses(tmp_path)
+    write_moses(tmp_path, "dev.{}")
+    for name in ("test.en", "all.zip", "sources.txt"):
+        write(tmp_path / name, b"x")
+    result = load_pairs("en", "de", dataset_name=str(tmp_path))
+    assert {split: rows(part) for split, part in result.items()} == dict.fromkeys(
+        ("train", "validation"), MOSES_ROWS
+    )
+    assert "all.zip, sources.txt, test.en: not read" in caplog.text
+    write(tmp_path / "train.csv", NONE)
+    assert rows(load_pairs("en", "de", dataset_name=str(tmp_path))["train"]) == NONE_ROWS
+
+
+def test_moses_files_that_do_not_match_are_refused(tmp_path: Path) -> None:
+    english, german = write_moses(tmp_path)
+    load_pairs("en", "de", dataset_name=str(tmp_path), limit=1)
+    write(german, b"a\n")  # the cache must notice either file
+    with pytest.raises(DataError, match=r"train\.en' has 3 lines and .*train\.de' has 1"):
+        load_pairs("en", "de", dataset_name=str(tmp_path), limit=1)
+    for given in ({"dataset_name": str(tmp_path)}, {"train": english}):
+        with pytest.raises(DataError, match=r"Expected train\.en and train\.fr"):
+            load_pairs("en", "fr", **given)

@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 from hf_decentral.errors import DataError
-from hf_decentral.text import readers
+from hf_decentral.text import decoding, delimited, parallel, readers
 from hf_decentral.text.columns import Columns
 
 PAIRS = [
@@ -115,6 +115,7 @@ def test_columns_by_number(read):
         ("a.csv", "en,de\nOpen,Öffnen\n".encode("cp1252"), "line 2.*CSV UTF-8"),
         ("a.json", '[\n{"en": "a",\n"de": "b"},\n{"en": "a"}]', "Line 4 .* no column 'de'"),
         ("a.json", '[{"en": "a", "de": "b"},', "ends before"),
+        pytest.param("a.json", '[{"en": ' + "[" * 100_000, "nested too deeply", id="deep"),
         ("a.json", '[{"en": "a", "de": "b"},\n{"en": oops}]', "Line 2 .*oops"),
     ],
 )
@@ -131,3 +132,33 @@ def test_real_sentences_with_quotes(read, real):
     assert read("a.tsv", "\n".join(map("\t".join, [["en", "de"], *pairs]))) == pairs
     for separator in "\t,":
         assert read("a.csv", pd.DataFrame(objects).to_csv(sep=separator, index=False)) == pairs
+
+
+@pytest.mark.parametrize(
+    ("name", "start", "limit"),
+    [
+        ("a.tsv.gz", "", 1000),
+        ("a.csv.gz", "en,de\n" + "a,b\n" * 30, 1000),
+        ("a.jsonl.gz", '{"en": "', 1000),
+        ("a.json.gz", '{"en": "', 2000),
+        ("a.json.gz", '[{"en": "', 1000),
+        ("a.json.gz", '{\n"en": "', 2000),
+        ("a.en.gz", "", 1000),
+    ],
+    ids=["tsv", "csv", "jsonl", "json", "array", "indented", "moses"],
+)
+def test_an_endless_line_is_refused_before_it_is_read(tmp_path, monkeypatch, name, start, limit):
+    monkeypatch.setattr(delimited, "CELL_CHARACTERS", 1000)
+    monkeypatch.setattr(parallel, "LINE_CHARACTERS", 1000)
+    monkeypatch.setattr(readers, "ROW_CHARACTERS", 1000)
+    monkeypatch.setattr(readers, "TABLE_CHARACTERS", 2000)
+    path = tmp_path / name
+    # The archive is cut short, so reading to its end would give another error.
+    path.write_bytes(gzip.compress((start + "a" * 1_000_000).encode())[:-20])
+    with pytest.raises(DataError, match=f"{name}' is longer than the limit of {limit:,} characters"):
+        list(parallel.read(path, path) if ".en" in name else readers.read(path, Columns(("en", "de"))))
+
+
+def test_a_line_at_the_limit_is_whole(tmp_path):
+    (tmp_path / "a").write_text("abc\ndefg")
+    assert list(decoding.whole_lines(tmp_path / "a", 4)) == [(1, "abc\n"), (2, "defg")]
