@@ -1,21 +1,156 @@
-"""What a command writes for people and programs: whole files, and tables as wide as their page."""
+"""Read configuration files, write results atomically, and size tables for their output."""
 
 from __future__ import annotations
 
 import json
+import logging
 import os
+import re
 import socket
 import tempfile
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import yaml
+
 from hf_decentral.errors import not_writable
 
 if TYPE_CHECKING:
     from rich.console import Console
+
+logger = logging.getLogger(__name__)
+
+# Limits of a configuration file. Values are counted with YAML's aliases expanded.
+MAX_BYTES, MAX_DEPTH, MAX_VALUES = 16 << 20, 32, 500_000
+_TOO_DEEP = f"it is nested deeper than the limit of {MAX_DEPTH} levels"
+
+
+class ConfigLoader(yaml.SafeLoader):
+    """Also reads ``1e-5`` as a number, as JSON and YAML 1.2 do."""
+
+
+ConfigLoader.add_implicit_resolver(
+    "tag:yaml.org,2002:float", re.compile(r"[-+]?\d+\.?\d*[eE][-+]?\d+$"), "-+0123456789"
+)
+
+
+def read_config(path: Path, warn: Callable[[str], None] = logger.warning) -> dict[str, Any]:
+    """Return the mapping in a YAML or JSON file; ``warn`` is told of repeated keys.
+
+    Raises:
+        ValueError: the file cannot be used. The text says why, for the caller's own error.
+    """
+    text = read_text(path)
+    repeated: list[str] = []
+
+    def build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        repeated.extend(_describe_repeats(path, (key for key, _ in pairs)))
+        return dict(pairs)
+
+    try:
+        content = json.loads(text, object_pairs_hook=build_object)
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
+    except ValueError:
+        try:
+            # Not ConfigLoader: run folders record a recipe's 6e-4 as that text, and are compared by it.
+            content = yaml.SafeLoader("").construct_document(_compose(text, yaml.SafeLoader, path, warn))
+        except (yaml.YAMLError, LookupError, AttributeError) as error:  # the last two: `!!bool maybe`
+            raise ValueError(f"no valid YAML: {' '.join(str(error).split())}") from error
+    else:
+        _list_values(content)
+        for message in repeated:
+            warn(message)
+    if not isinstance(content, dict):
+        raise ValueError("it is empty" if content is None else f"it holds a {type(content).__name__}")
+    return content
+
+
+def read_config_nodes(path: Path, warn: Callable[[str], None] = logger.warning) -> yaml.Node:
+    """Read a file as `read_config` does, but keep the values as written, with their line numbers."""
+    text = read_text(path)
+    with suppress(ValueError, RecursionError):
+        json.loads(text)
+        text = text.replace("\t", " ")  # YAML rejects tabs, which in valid JSON are only ever spacing
+    return _compose(text, ConfigLoader, path, warn)
+
+
+def read_text(path: Path) -> str:
+    """Return the text of a small file in UTF-8, UTF-16 or UTF-32, without its byte order mark.
+
+    Raises:
+        ValueError: the file is unreadable, too large or in another encoding.
+    """
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_BYTES + 1)
+    except OSError as error:
+        raise ValueError(str(error)) from error
+    if len(data) > MAX_BYTES:
+        raise ValueError(f"it is larger than the limit of {MAX_BYTES >> 20} MiB")
+    try:
+        return data.decode(json.detect_encoding(data))
+    except UnicodeDecodeError as error:
+        raise ValueError(f"it is not UTF-8 text ({error.reason} at byte {error.start})") from error
+
+
+def _compose(text: str, loader: type[yaml.SafeLoader], path: Path, warn: Callable[[str], None]) -> yaml.Node:
+    try:
+        root: yaml.Node | None = yaml.compose(text, loader)
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
+    except yaml.YAMLError as error:
+        hint = " (it contains a no-break space; use plain spaces)" if "\N{NO-BREAK SPACE}" in text else ""
+        cause = str(error)
+        if isinstance(error, yaml.MarkedYAMLError) and (mark := error.problem_mark):
+            cause = f"{error.problem} at line {mark.line + 1}, column {mark.column + 1}"
+            if error.context and error.context_mark:
+                cause += f" ({error.context} at line {error.context_mark.line + 1})"
+        raise ValueError(f"no valid YAML{hint}: {' '.join(cause.split())}") from error
+    if root is None:
+        raise ValueError("it is empty")
+    for node in dict.fromkeys(_list_values(root)):
+        if isinstance(node, yaml.MappingNode):
+            keys = (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode))
+            for message in _describe_repeats(path, keys):
+                warn(message)
+    return root
+
+
+def _list_values(root: Any) -> list[Any]:
+    """Return all values below a YAML node or in parsed JSON, and enforce the limits on depth and number."""
+    values, level = [root], [root]
+    for _ in range(MAX_DEPTH + 1):
+        start = len(values)
+        for value in level:
+            values.extend(_list_children(value))
+            if len(values) > MAX_VALUES:
+                raise ValueError(f"it holds more than the limit of {MAX_VALUES:,} values")
+        if not (level := values[start:]):
+            return values
+    raise ValueError(_TOO_DEEP)
+
+
+def _list_children(value: Any) -> list[Any]:
+    if isinstance(value, yaml.MappingNode):
+        return [node for pair in value.value for node in pair]
+    if isinstance(value, yaml.SequenceNode):
+        return list(value.value)
+    if isinstance(value, dict):
+        return list(value.values())
+    return value if isinstance(value, list) else []
+
+
+def _describe_repeats(path: Path, keys: Iterable[str]) -> list[str]:
+    return [
+        f"{key} appears {count} times in {path}; only the last one is used."
+        for key, count in Counter(keys).items()
+        if count > 1
+    ]
 
 
 def page(width: int = 160) -> Console:

@@ -12,7 +12,6 @@ import math
 import re
 import sys
 from argparse import Action, ArgumentDefaultsHelpFormatter, ArgumentTypeError, Namespace
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -21,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar, get_type_hints
 import yaml
 
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
+from hf_decentral.files import ConfigLoader, read_config_nodes, read_text
 from hf_decentral.plugin.flags import option
 from hf_decentral.plugin.settings import ALLREDUCE, NAMES, resolve
 
@@ -45,13 +45,6 @@ class _Help(ArgumentDefaultsHelpFormatter):
         return action.help if action.default is None else super()._get_help_string(action)
 
 
-class _Loader(yaml.SafeLoader):
-    """Also reads ``1e-5`` as a number, for nested values, which have no flag to give them a type."""
-
-
-_Loader.add_implicit_resolver(f"{_TAG}float", re.compile(r"[-+]?\d+\.?\d*[eE][-+]?\d+$"), "-+0123456789")
-
-
 def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
     """Parse flags into a dataclass, one for each field; they win over the file of ``--recipe``.
 
@@ -64,9 +57,7 @@ def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
         kind,  # type: ignore[arg-type]
         description=description, allow_abbrev=False, formatter_class=_Help,
     )  # fmt: skip
-    stored = Path(f"{sys.argv[0].removesuffix('.py')}.args")  # HfArgumentParser's convention
-    if stored.is_file():
-        arguments = [*stored.read_text(encoding="utf-8").split(), *arguments]
+    arguments = [*_read_stored_flags(), *arguments]
     given, unknown = parser.parse_known_args(arguments)
     if unknown:
         flag = next((word for word in unknown if word.startswith("-")), unknown[0])
@@ -97,6 +88,17 @@ def at_least(settings: object, smallest: int, names: Sequence[str]) -> None:
             raise out_of_range(f"--{name}", value, expected, "correct the flag or the recipe")
 
 
+def _read_stored_flags() -> list[str]:
+    """Return the flags in the ``.args`` file beside the script, which is HfArgumentParser's convention."""
+    path = Path(f"{sys.argv[0].removesuffix('.py')}.args")
+    try:
+        return read_text(path).split() if path.is_file() else []
+    except ValueError as error:
+        raise SettingsError(
+            f"{path} cannot be used: {error}", "expected the script's flags as text", "correct or remove it"
+        ) from error
+
+
 def _uses_allreduce(kind: type, given: Any) -> bool:
     """Whether flags, recipe, environment and launch file together select All-Reduce."""
     if hasattr(kind, "set_optimizer"):  # a Trainer's default topology depends on its optimizer
@@ -109,16 +111,15 @@ def _uses_allreduce(kind: type, given: Any) -> bool:
 def _read(path: Path, flags: Mapping[str, _Flag]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the recipe's values for every run, and those for All-Reduce."""
     try:
-        with path.open("rb") as file:  # PyYAML detects UTF-16 and byte order marks in bytes
-            common = _entries(yaml.compose(file, _Loader), path)
+        root = read_config_nodes(path)
+    except ValueError as error:
+        raise _unusable(path, str(error)) from error
+    try:
+        common = _entries(root, path)
         baseline = _entries(common.pop(ALLREDUCE), path) if ALLREDUCE in common else {}
         return _values(common, flags, path), _values(baseline, flags, path)
-    except OSError as error:
-        raise _unusable(path, str(error)) from error
-    except yaml.YAMLError as error:
-        pasted = "\N{NO-BREAK SPACE}".encode() in path.read_bytes()
-        hint = " (it contains a no-break space; use plain spaces)" if pasted else ""
-        raise _unusable(path, f"no valid YAML{hint}: {error}") from error
+    except yaml.YAMLError as error:  # an unknown tag, or a merge of something other than mappings
+        raise _unusable(path, f"no valid YAML: {error}") from error
 
 
 def _unusable(path: Path, problem: str) -> SettingsError:
@@ -129,18 +130,13 @@ def _unusable(path: Path, problem: str) -> SettingsError:
     )
 
 
-def _entries(node: yaml.Node | None, path: Path) -> dict[str, yaml.Node]:
+def _entries(node: yaml.Node, path: Path) -> dict[str, yaml.Node]:
     """Return a mapping's unconverted values by name."""
-    if node is None:
-        raise _unusable(path, "it is empty")
     if node.tag == f"{_TAG}null":
         return {}
     if not isinstance(node, yaml.MappingNode):
         raise _unusable(path, f"line {node.start_mark.line + 1} is not of the form `name: value`")
-    for name, count in Counter(str(key.value) for key, _ in node.value).items():
-        if count > 1:
-            logger.warning("%s sets %s %d times; the last value is used", path, name, count)
-    _Loader("").flatten_mapping(node)
+    ConfigLoader("").flatten_mapping(node)
     return {str(key.value).lstrip("-").replace("-", "_"): value for key, value in node.value}
 
 
@@ -170,7 +166,7 @@ def _value(node: yaml.Node, flag: _Flag) -> Any:
     if isinstance(node, yaml.ScalarNode):
         # The Trainer's resume_from_checkpoint is declared as text, but takes true and false too.
         if node.tag == f"{_TAG}bool" and (action.const is True or action.dest == "resume_from_checkpoint"):
-            return _Loader("").construct_document(node)
+            return ConfigLoader("").construct_document(node)
         value = _convert(node.value, action)
         return [value] if action.nargs == "+" else value
     is_list = isinstance(node, yaml.SequenceNode)
@@ -180,7 +176,7 @@ def _value(node: yaml.Node, flag: _Flag) -> Any:
         if action.dest in _COMMA_SEPARATED:
             return ",".join(item.value for item in node.value)
     if not is_list and "dict" in flag.annotation:
-        return _Loader("").construct_document(node)
+        return ConfigLoader("").construct_document(node)
     raise TypeError("the flag takes a single value")
 
 

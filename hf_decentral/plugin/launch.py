@@ -5,24 +5,21 @@ Also what worker 0 says of a run, so that nobody trains otherwise than they beli
 
 from __future__ import annotations
 
-import contextlib
-import json
 import logging
 import os
 import sys
-from collections import Counter
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-import yaml
 from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedType
 
 from hf_decentral.engine.handler import counted as counted
 from hf_decentral.errors import LaunchError, SettingsError, out_of_range
+from hf_decentral.files import read_config
 from hf_decentral.startup import launcher_config as launcher_config
 
 if TYPE_CHECKING:
@@ -78,39 +75,15 @@ def host_numbers(hosts: int | Sequence[int], workers: int) -> tuple[int, ...]:
 
 
 def read(path: Path, named_by: str) -> dict[str, Any]:
-    """The mapping in a YAML or JSON file, in UTF-8 or UTF-16."""
+    """Return the mapping in a YAML or JSON file; ``named_by`` tells errors where the path came from."""
     try:
-        content = _parse(path)
-        problem = "" if isinstance(content, dict) else f"it holds a {type(content).__name__}"
-        if content is None:
-            problem = "it is empty"
-    except (OSError, ValueError) as error:
-        problem = str(error)
-    except yaml.reader.ReaderError as error:
-        problem = f"it is not UTF-8 text ({error.reason} at byte {error.position})"
-    except yaml.YAMLError as error:
-        problem = f"no valid YAML: {error}"
-    if problem:
+        return read_config(path, warn_once)
+    except ValueError as error:
         raise SettingsError(
-            f"{path} (named by {named_by}) cannot be used: {problem}",
+            f"{path} (named by {named_by}) cannot be used: {error}",
             "expected a YAML or JSON file that holds names and values",
             "fix the file or name another one",
-        )
-    settings: dict[str, Any] = content
-    return settings
-
-
-def _parse(path: Path) -> Any:
-    data = path.read_bytes()
-    with contextlib.suppress(ValueError):
-        return json.loads(data)  # YAML rejects JSON that is indented with tabs
-    root = yaml.compose(data, yaml.SafeLoader)
-    if isinstance(root, yaml.MappingNode):
-        for node in (root, *(value for _, value in root.value if isinstance(value, yaml.MappingNode))):
-            for key, count in Counter(str(key.value) for key, _ in node.value).items():
-                if count > 1:
-                    warn_once(f"{key} appears {count} times in {path}; only the last one is used.")
-    return yaml.safe_load(data)
+        ) from error
 
 
 # ---- traps, and what worker 0 says ----

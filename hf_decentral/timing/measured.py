@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import logging
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
@@ -15,10 +15,12 @@ from typing import Any
 import numpy as np
 
 from hf_decentral.errors import SettingsError, out_of_range
-from hf_decentral.files import write_json
+from hf_decentral.files import read_config, write_json
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.links import Links
 from hf_decentral.timing.units import bits_per_second, rate
+
+logger = logging.getLogger(__name__)
 
 VERSION = 1
 Piece = tuple[float, float]
@@ -31,6 +33,7 @@ EVEN: tuple[Piece, ...] = tuple(((k + 1) / 16, 1 / 16) for k in range(16))
 
 _LARGEST = 4  # sizes of messages that determine the rate
 _LEAST_FACTOR = 0.01
+_REQUIRED = ("compute", "link")  # their defaults would invent a cluster
 
 
 @dataclass(frozen=True)
@@ -272,8 +275,8 @@ def read(path: Path) -> Measured:
         SettingsError: there is no such file, or it holds something else.
     """
     try:
-        content = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
+        content = read_config(path)
+    except ValueError as error:
         raise _not_a_cluster_file(str(path), str(error)) from error
     return from_content(content, str(path))
 
@@ -283,11 +286,28 @@ def from_content(content: Any, path: str) -> Measured:
     if not isinstance(content, dict) or content.get("version") != VERSION:
         raise _not_a_cluster_file(path, f"it has no version {VERSION}")
     try:
-        return _measured(**{name: value for name, value in content.items() if name != "version"})
+        measured = _measured(**{name: value for name, value in content.items() if name != "version"})
     except SettingsError as error:
         raise _not_a_cluster_file(path, str(error)) from error
     except (TypeError, ValueError, KeyError, AttributeError) as error:
         raise _not_a_cluster_file(path, f"{type(error).__name__}: {error}") from error
+    _check_missing(content, measured, path)
+    return measured
+
+
+def _check_missing(content: dict[str, Any], measured: Measured, path: str) -> None:
+    """Refuse a file without a compute time or link rate, and name the other numbers that take defaults."""
+    given = {FORMER.get(name, name) for name in (*content["cluster"], *content["work"])}
+    if required := [name for name in _REQUIRED if name not in given]:
+        raise _not_a_cluster_file(path, f'"cluster" has no {" and no ".join(map(repr, required))}')
+    assumed = [
+        f"{name}={value}"
+        for part in (measured.cluster, measured.work)
+        for name, value in asdict(part).items()
+        if name not in given and not isinstance(value, Mapping | tuple)
+    ]
+    if assumed:
+        logger.warning("%s is incomplete; assuming %s", path, ", ".join(assumed))
 
 
 FORMER = {

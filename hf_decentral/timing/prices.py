@@ -11,12 +11,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import yaml
-
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.codecs.gradient_only import GRADIENT_ONLY, check_for_gossip
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
+from hf_decentral.files import read_config
 from hf_decentral.timing.candidates import ALLREDUCE, PLAIN
 
 GOSSIP = "gossip"
@@ -97,12 +96,10 @@ def read(path: Path) -> dict[str, float]:
         SettingsError: it cannot be read, or holds something else.
     """
     try:
-        prices = yaml.safe_load(path.read_text(encoding="utf-8"))
-        if not isinstance(prices, dict):
-            raise ValueError("no names with numbers")
-    except (OSError, ValueError, yaml.YAMLError) as error:
+        prices = read_config(path)
+    except ValueError as error:
         raise SettingsError(
-            f"{str(path)!r} cannot be read as prices ({' '.join(str(error).split())})",
+            f"{str(path)!r} cannot be read as prices ({error})",
             "expected YAML or JSON with a factor for each name",
             'write for example {"gossip": 1.1, "allreduce+int4": 1.0}',
         ) from error

@@ -93,6 +93,6 @@ def test_flags_win_over_the_baseline_s_section_and_that_over_the_rest(tmp_path):
 
 def test_mistakes_that_are_hard_to_see_are_named(tmp_path, caplog):
     assert parsed(tmp_path, "name:\nlr: 1\nlr: 2").lr == 2
-    assert "no value for name" in caplog.text and "sets lr 2 times" in caplog.text
+    assert "no value for name" in caplog.text and "lr appears 2 times" in caplog.text
     with pytest.raises(SettingsError, match="no-break space"):
         parsed(tmp_path, "lr:\N{NO-BREAK SPACE}1\nsteps: 2")

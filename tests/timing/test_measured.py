@@ -131,6 +131,24 @@ def test_a_broken_file_is_refused_by_its_name(broken: str, content: dict[str, An
     assert "calibrate" in str(error.value)
 
 
+@pytest.mark.parametrize("name", ["compute", "link"])
+def test_a_missing_measurement_is_refused_by_name(name: str, content: dict[str, Any], tmp_path: Path):
+    remove(content, "cluster", name)
+    (tmp_path / "a.json").write_text(json.dumps(content))
+    with pytest.raises(SettingsError, match=f"has no '{name}'"):
+        read(tmp_path / "a.json")
+
+
+def test_other_missing_numbers_are_named(content: dict[str, Any], tmp_path: Path, caplog):
+    read(Path(__file__).parents[1] / "fixtures" / "cluster_without_shapes.json")
+    assert not caplog.text
+    remove(content, "cluster", "latency")
+    remove(content, "work", "local_seconds")
+    (tmp_path / "a.json").write_text(json.dumps(content))
+    assert read(tmp_path / "a.json").cluster.latency == 0
+    assert "assuming latency=0.0, local_seconds=0.0" in caplog.text
+
+
 @pytest.mark.parametrize("text", ["", "{", "[]", "3", "null", '{"version": 1}', b"\xff\xfe"])
 def test_what_is_no_such_file_is_refused(text: str | bytes, tmp_path: Path):
     path = tmp_path / "cluster.json"
