@@ -429,6 +429,7 @@ def finish(run: Run, line: dict[str, Any]) -> None:
     """Save the consensus as a model of transformers, and write summary.json."""
     accelerator, folder = run.accelerator, run.folder.output / "model"
     weights = accelerator.get_state_dict(run.model)  # the consensus; every worker takes part
+    run.plugin.report.finish()  # before the result, which is the last word
     if accelerator.is_main_process:
         accelerator.unwrap_model(run.model).save_pretrained(folder, state_dict=weights)
         run.tokenizer.save_pretrained(folder)
@@ -466,7 +467,7 @@ def conclude(run: Run) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    logging.basicConfig(format="%(message)s")  # worker 0 tells how the workers average, and who said so
+    logging.basicConfig(format="%(message)s")  # for the start line and the closing report
     logging.getLogger("hf_decentral").setLevel(logging.INFO)
     settings = parse(Settings, arguments, "Pretrain GPT-2, with gossip or with All-Reduce.")
     check(settings)

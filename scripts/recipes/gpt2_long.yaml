@@ -17,7 +17,7 @@ beta2: 0.995
 weight_decay: 0.1
 clip: 1.0
 lr: 3.0e-3
-embedding_scale: 4
+embedding_scale: 4.0
 min_lr: 0.0
 warmup_steps: 100
 max_steps: 12000

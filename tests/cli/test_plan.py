@@ -268,7 +268,7 @@ def broken(content, **changes) -> str:
     ("spoil", "said"),
     [
         (lambda c: "{", "cannot be read as a cluster"),
-        (lambda c: "[1, 2]", "no version 1"),
+        (lambda c: "[1, 2]", "it holds a list"),
         (lambda c: json.dumps({"cases": []}), "no version 1"),
         (lambda c: broken(c, version=0), "no version 1"),
         (lambda c: broken(c, workers=3), "hosts="),

@@ -158,6 +158,8 @@ def _one_worker(rank, folder):
         trainer.train()
     assert "eval_loss" in Path(folder, "checkpoint-2", "trainer_state.json").read_text()
     assert runs.trainer(folder, **epochs, callbacks=[SignalAt(3)]).train(True).global_step == 3
+    with pytest.raises(Preempted):  # that signal came in the last step, and stops the next training
+        runs.trainer(folder, max_steps=2).train()
 
     signal.signal(signal.SIGTERM, lambda *_: seen.clear())
     assert runs.trainer(folder, max_steps=2, callbacks=[SignalAt(1)]).train().global_step == 2 and not seen

@@ -14,6 +14,11 @@ pytestmark = pytest.mark.processes
 QUANTIZED = {"topology": "allreduce", "averaging": "int4", "max_steps": 1, "hosts": "1,1,1"}
 
 
+def _bucket_mb(model):
+    """The size that the reducer uses; the wrapper's attribute is raised for torch.compile."""
+    return model._get_ddp_logging_data()["bucket_cap_bytes"] / 2**20
+
+
 def _observe(rank, folder):
     ours, chosen = trainer(folder, **QUANTIZED), trainer(folder, ddp_bucket_cap_mb=7, **QUANTIZED)
     halved = trainer(folder, **QUANTIZED | {"averaging": "bf16"})
@@ -25,7 +30,7 @@ def _observe(rank, folder):
         tokens = ours.get_batch_samples(iter(batches), 2, cpu)[1]
         ranks = ours.plugin.gather(rank)
     return {
-        "buckets": [each.model_wrapped.bucket_bytes_cap / 2**20 for each in (ours, halved, chosen, together)],
+        "buckets": [_bucket_mb(each.model_wrapped) for each in (ours, halved, chosen, together)],
         "tokens": (tokens, stock(folder).get_batch_samples(iter(batches), 2, cpu)[1]),
         "ranks": ranks,
         "collectives": [event.name for event in recorded.events() if event.name.startswith("c10d::")],
