@@ -19,6 +19,7 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 from hf_decentral.codecs.tiles import piece_size
 from hf_decentral.elastic.config import join_address, split_address
 from hf_decentral.errors import LaunchError
+from hf_decentral.network import source_address
 from hf_decentral.transport.background import Background
 from hf_decentral.transport.collectives import Exchange, Hop, Steps
 from hf_decentral.transport.lost import cause_of
@@ -46,12 +47,7 @@ def own_address(lighthouse: str) -> str:
         if interface:
             addresses = {entry.family: entry.address for entry in psutil.net_if_addrs()[interface][::-1]}
             return str(addresses.get(socket.AF_INET) or addresses[socket.AF_INET6])
-        family, kind, _, _, target = min(
-            socket.getaddrinfo(*split_address(lighthouse), type=socket.SOCK_DGRAM)
-        )
-        with socket.socket(family, kind) as route:
-            route.connect(target)  # sends nothing
-            return str(route.getsockname()[0])
+        return source_address(split_address(lighthouse)[0])
     except (OSError, KeyError) as error:
         where = f"on GLOO_SOCKET_IFNAME={interface}" if interface else f"that reaches {lighthouse} ({error})"
         raise LaunchError(

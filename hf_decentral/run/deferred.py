@@ -12,7 +12,7 @@ from collections.abc import Callable
 from importlib.machinery import PathFinder
 from typing import Any
 
-_SETS_VARIABLES = {"dotenv"}
+_NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}  # scripts use dotenv to set their variables
 
 
 def before_first_library(folder: str, callback: Callable[[], object]) -> None:
@@ -34,7 +34,7 @@ def before_first_library(folder: str, callback: Callable[[], object]) -> None:
     def watch(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
         nonlocal pending
         package = name.partition(".")[0]
-        if pending and not level and package not in sys.stdlib_module_names | _SETS_VARIABLES:
+        if pending and not level and package not in _NOT_LIBRARIES:
             importer = str(sys._getframe(1).f_globals.get("__name__")).partition(".")[0]
             if not is_own(package) and is_own(importer):
                 pending = False
