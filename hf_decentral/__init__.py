@@ -80,6 +80,8 @@ if "WORLD_SIZE" in os.environ:
     from hf_decentral import network
 
     network.choose_interface()
+    # Read when CUDA starts. With its default of 8 queues, backward may share one with a stream that waits.
+    os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "32")
 
 
 def __dir__() -> list[str]:

@@ -57,6 +57,24 @@ def interface_variables(interface: str) -> dict[str, str]:
     return dict(zip(INTERFACE_VARIABLES, (interface, f"={interface}"), strict=True))
 
 
+def list_addresses(interface: str | None = None) -> list[str]:
+    """Return the numeric addresses of an interface, or of all, sorted."""
+    found = (entries for name, entries in psutil.net_if_addrs().items() if interface in (None, name))
+    families = (socket.AF_INET, socket.AF_INET6)
+    return sorted({entry.address for entries in found for entry in entries if entry.family in families})
+
+
+def gloo_binds_loopback() -> bool:
+    """Return whether a new gloo group would listen only where other hosts cannot reach it."""
+    if named := os.environ.get("GLOO_SOCKET_IFNAME"):
+        addresses = [address for name in named.split(",") for address in list_addresses(name)]
+        return bool(addresses) and all(map(is_loopback, addresses))
+    try:
+        return all(is_loopback(str(found[4][0])) for found in socket.getaddrinfo(socket.gethostname(), None))
+    except OSError:
+        return True  # torch then falls back to loopback
+
+
 def choose_interface() -> None:
     """Bind gloo and NCCL to the interface that leads to the first host, in a worker of several hosts.
 

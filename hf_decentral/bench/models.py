@@ -243,7 +243,10 @@ def join(settings: Settings) -> World:
         torch.cuda.set_device(device)
     else:
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
-    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    if device.type == "cuda":  # on emulated hosts LOCAL_RANK is not the GPU, so NCCL must be told
+        dist.init_process_group("nccl", device_id=device)
+    else:
+        dist.init_process_group("gloo")
     return World(worker, workers, local, device, started and settings.link != "none", machine)
 
 

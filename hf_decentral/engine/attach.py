@@ -191,8 +191,11 @@ def _refuse(optimizer: object, comm_timeout: float) -> None:
 
 
 def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Processes:
-    """Open a transport, and destroy the process groups that earlier trainings left. Collective."""
-    transport = with_groups(partial(Processes, comm_timeout, mesh))
+    """Open a transport, and destroy the process groups that earlier trainings left. Collective.
+
+    It gets a group for rounds only when a topology is prepared on it.
+    """
+    transport = with_groups(partial(Processes, comm_timeout, mesh, rounds=False))
     destroy_unused(partial(gather_processes, transport))
     return transport
 

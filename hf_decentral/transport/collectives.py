@@ -129,7 +129,9 @@ class Pipeline:
         if like.is_cuda:
             with self._waiter.naming(self._peers, -1):
                 for group in self._groups.values():
-                    dist.all_reduce(like.new_zeros(1), group=group)
+                    # The hops' own collective: NCCL allocates the buffers for a peer at the first send to it.
+                    received, sent = (like.new_zeros(group.size()) for _ in range(2))
+                    dist.all_to_all_single(received, sent, group=group)
 
     def submit(self, steps: Steps, like: Tensor) -> None:
         """Start a reduction of tensors on the device of ``like``; all workers submit in the same order."""

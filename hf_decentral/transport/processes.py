@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
 from itertools import count
@@ -15,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.errors import LaunchError, PeerLost
+from hf_decentral.errors import LaunchError, MismatchError, PeerLost, by_worker
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import Shards, sharded
 from hf_decentral.transport.background import Background, on_gossip_stream, on_stream
@@ -93,6 +94,7 @@ class Processes:
         deadline_seconds: longest wait for an exchange.
         mesh: the axis along which workers stand that have several processes each; None: each has one.
         groups: the process groups to use, in the place of ``mesh``; None: new ones.
+        rounds: False opens their group only when a topology is prepared, for a transport of small messages.
 
     Attributes:
         sent_to: the bytes of ``sent_bytes``, by the worker that received them.
@@ -103,22 +105,26 @@ class Processes:
     """
 
     def __init__(
-        self, deadline_seconds: float = 600.0, mesh: DeviceMesh | None = None, *, groups: Groups | None = None
+        self,
+        deadline_seconds: float = 600.0,
+        mesh: DeviceMesh | None = None,
+        *,
+        groups: Groups | None = None,
+        rounds: bool = True,
     ) -> None:
-        groups = groups or Groups.open(Parts.along(mesh), timedelta(seconds=deadline_seconds))
+        timeout = timedelta(seconds=deadline_seconds)
+        groups = groups or Groups.open(Parts.along(mesh), timeout, mesh, rounds=rounds)
         self._given: Groups | None = groups
         self._parts = groups.parts
         same = self._parts.ranks[self._parts.part]
         self.workers = len(same)
         self.local: tuple[int, ...] = (same.index(dist.get_rank()),)
         self.mates = self._parts.workers[self.local[0]]
-        self._groups: dict[tuple[int, ...], Any] = {tuple(range(self.workers)): groups.rounds}
+        self._groups: dict[tuple[int, ...], Any] = {}
         self._shards: dict[str, Shards] = {}
         self._nccl = torch.cuda.is_available() and backend(torch.device("cuda"), groups.rounds) == "nccl"
-        if self._nccl:
-            # NCCL joins a group at its first call; were that a message between some pairs, it could hang.
-            joined = torch.zeros(1, device=torch.device("cuda", torch.cuda.current_device()))
-            dist.all_reduce(joined, group=groups.rounds)
+        if groups.rounds is not None:
+            self._join_rounds(groups.rounds)
         self._notes = Notes(self.local[0], f"{next(_number)}.{self._parts.part}")
         self._waiter = Waiter(self._notes, deadline_seconds, timed=True)
         self._combine = Combiner()
@@ -143,9 +149,19 @@ class Processes:
             )
         return self._given
 
+    def _join_rounds(self, group: Any) -> None:
+        self._given = replace(self._open, rounds=group)
+        self._groups[tuple(range(self.workers))] = group
+        if self._nccl:
+            # NCCL joins a group at its first call; were that a message between some pairs, it could hang.
+            joined = torch.zeros(1, device=torch.device("cuda", torch.cuda.current_device()))
+            dist.all_reduce(joined, group=group)
+
     def prepare(self, topology: Topology) -> None:
         """Open a process group for every average among three and more workers of a period that does not
         travel by shards. Collective."""
+        if self._open.rounds is None:
+            self._join_rounds(self._open.among(range(self.workers)))
         for phase in topology.phases:
             self.prepare(phase)
         if topology.period is None:
@@ -296,10 +312,24 @@ class Processes:
                 "CPU tensors need gloo, which could not connect the workers",
                 "set GLOO_SOCKET_IFNAME to the network interface on every host, or keep the model on the GPU",
             )
+        if tensor.is_cuda and self._open.shared is not None:
+            group = self._borrow_group(tensor)
         with self._waiter.naming(self._others(), -1):
             collective(tensor, group=group)
             if tensor.is_cuda:  # NCCL's deadline counts from queueing, so a whole model must not queue up
                 torch.cuda.current_stream(tensor.device).synchronize()
+
+    def _borrow_group(self, tensor: Tensor) -> Any:
+        """Return the script's group once all workers are here, so that none is in a collective of its own."""
+        own = f"{tensor.numel()} numbers of {tensor.dtype}"
+        if others := {worker: sent for worker, sent in enumerate(self.gather(own)) if sent != own}:
+            shown = by_worker({worker: f"{sent!s:.80}" for worker, sent in others.items()})
+            raise MismatchError(
+                f"this worker averages or broadcasts {own}, and others do not ({shown})",
+                "all workers make the same collective calls in the same order",
+                "evaluate, save and average on every worker, not only on the main one",
+            )
+        return self._open.shared
 
     def gather(self, value: Any) -> list[Any]:
         """See :meth:`Transport.gather`."""
