@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import platform
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from importlib import import_module
+from importlib.machinery import PathFinder
+from importlib.util import find_spec, module_from_spec
 from typing import Any
 
 from hf_decentral.elastic.config import join_address, split_address
@@ -17,19 +20,42 @@ from hf_decentral.errors import LaunchError
 _HEARTBEAT_SECONDS = 0.2
 _REQUEST, _QUORUM = timedelta(seconds=2), timedelta(seconds=4)
 _DAY_MS = 86_400_000
+_EXTENSION = "torchft._torchft"
 
 
 def require_torchft() -> Any:
-    """Return ``torchft.coordination``, or raise a LaunchError that says how to install it."""
+    """Return torchft's compiled extension, or raise a LaunchError that says how to install it."""
     os.environ.setdefault("RUST_LOG", "error")  # or it logs every quorum
     try:
-        return import_module("torchft.coordination")
+        return _load_extension()
     except ImportError as error:
+        system, machine, python = platform.system(), platform.machine(), sys.version_info[:2]
+        if (system, machine) == ("Linux", "x86_64") and python < (3, 14):  # as in pyproject.toml
+            raise LaunchError(
+                f"torchft cannot be imported ({error})",
+                "training with a lighthouse needs the extra 'elastic'",
+                "install it: pip install 'hf-decentral[elastic]'",
+            ) from error
         raise LaunchError(
-            f"torchft cannot be imported ({error})",
-            "training with a lighthouse needs the extra 'elastic'",
-            "install it: pip install 'hf-decentral[elastic]'",
+            f"torchft cannot be imported on {system} {machine} with Python {python[0]}.{python[1]} ({error})",
+            "a lighthouse needs torchft, which has wheels only for Linux x86_64 and Python up to 3.13",
+            "use such a Python, train without a lighthouse, or install Rust and protoc and build it: "
+            "pip install torchft==0.2.0",
         ) from error
+
+
+def _load_extension() -> Any:
+    """Load the extension without its package, whose other modules fail with newer opentelemetry."""
+    if _EXTENSION in sys.modules:
+        return sys.modules[_EXTENSION]
+    package = find_spec("torchft")
+    spec = package and PathFinder.find_spec(_EXTENSION, package.submodule_search_locations or [])
+    if spec is None or spec.loader is None:
+        raise ModuleNotFoundError(f"No module named {_EXTENSION!r}")
+    module = module_from_spec(spec)
+    spec.loader.exec_module(module)
+    sys.modules[_EXTENSION] = module  # it can be loaded only once, and the script may import torchft later
+    return module
 
 
 @contextmanager

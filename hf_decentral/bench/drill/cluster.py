@@ -26,7 +26,7 @@ from hf_decentral.errors import LaunchError, no_traceback
 
 _PRELOAD = [
     *("torch._dynamo", "torch.distributed.run", "transformers.models.gpt2.modeling_gpt2"),
-    *("hf_decentral.run.patches", "hf_decentral.trainer.trainers", "torchft"),
+    *("hf_decentral.run.patches", "hf_decentral.trainer.trainers"),
 ]
 _RENDEZVOUS = "is_host=0,last_call_timeout=3,keep_alive_interval=1,keep_alive_max_attempt=5"
 

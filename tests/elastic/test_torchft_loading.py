@@ -1,0 +1,35 @@
+"""Only torchft's extension is loaded, and a platform without it gets an explanation."""
+
+import platform
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hf_decentral.elastic import lighthouse
+from hf_decentral.errors import LaunchError
+
+WITHOUT_OPENTELEMETRY = """
+import sys
+sys.modules["opentelemetry"] = None
+from hf_decentral.elastic.lighthouse import serve
+with serve("127.0.0.1:0", 1.0) as address:
+    print(address, "torchft" in sys.modules)
+"""
+
+
+def test_a_lighthouse_runs_without_opentelemetry():
+    command = [Path(sys.prefix, "bin", "python"), "-c", WITHOUT_OPENTELEMETRY]
+    address, imported = subprocess.check_output(command, text=True).split()
+    assert address.startswith("127.0.0.1:") and imported == "False"
+
+
+@pytest.mark.parametrize(("machine", "named"), [("x86_64", "hf-decentral[elastic]"), ("aarch64", "aarch64")])
+def test_a_missing_torchft_is_explained(monkeypatch, machine, named):
+    monkeypatch.delitem(sys.modules, "torchft._torchft", raising=False)
+    monkeypatch.setitem(sys.modules, "torchft", None)
+    monkeypatch.setattr(platform, "machine", lambda: machine)
+    with pytest.raises(LaunchError) as refusal:
+        lighthouse.require_torchft()
+    assert named in str(refusal.value)
