@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.averaging.rules import Rule
 from hf_decentral.codecs.base import Span
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import ParameterError, SettingsError
 from hf_decentral.rounds import Order, Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.transport.wire import Send
@@ -197,6 +197,12 @@ class Plan:
 
     def check_optimizer(self, optimizer: Optimizer) -> None:
         """See that the method can work beside an optimizer."""
+        if hasattr(optimizer, "consolidate_state_dict") and getattr(optimizer, "world_size", 1) > 1:
+            raise ParameterError(
+                f"a {type(optimizer).__name__} was given, which divides the parameters among the workers",
+                "under gossip each worker updates all of them, or each would learn from one worker's data",
+                "use the optimizer that it wraps, or topology='allreduce'",
+            )
         self.method.check(replace(self, optimizer=optimizer))
         params = (p for group in optimizer.param_groups for p in group["params"])
         if self.method.real and any(p.is_complex() for p in params):

@@ -3,7 +3,7 @@
 In ``"int8; *.wte.*: every(8); *.experts.*: own"`` weights travel in 8 bits, those of the embeddings only in
 every eighth step, and each worker keeps its experts to itself. Where several patterns fit, the last counts.
 Parameters of one's own begin as each worker made them, and ``averaged()`` leaves them alone: a consensus has
-those of the worker that saves it.
+those of the worker that saves it. So do parameters and buffers that a model tells DDP to ignore.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 _RULE = "_hf_decentral_rule"  # an attribute, so that whoever meets the parameter knows
+_IGNORED = "_hf_decentral_ignored"
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # of torch, in the names of parameters
 
 
@@ -83,6 +84,8 @@ def mark(
         rules: in the order in which they were written, in the place of those of before.
         others: the parameters of optimizers that go on beside this one, by ``id``: they keep their rules.
     """
+    if model is not None:
+        mark_ignored(model)
     named = _named(model)
     free = [tensor for _, tensor in named if id(tensor) not in others]
     alone = len(free) == len(named)  # else what nobody trains may have the rules of another optimizer
@@ -95,6 +98,23 @@ def mark(
         chosen = (tied.get(_place(tensor), ()) for name, tensor in named if fnmatchcase(name, rule.names))
         for tensor in chain(*chosen):
             setattr(tensor, _RULE, number if rule.steps else -number)
+
+
+def mark_ignored(model: nn.Module) -> None:
+    """Leave to each worker the tensors that a model names in ``_ddp_params_and_buffers_to_ignore``."""
+    from torch import nn  # here: to read a rule needs none
+
+    model = getattr(model, "_orig_mod", model)  # of torch.compile
+    if isinstance(model, nn.parallel.DistributedDataParallel):
+        model = model.module
+    if names := getattr(model, "_ddp_params_and_buffers_to_ignore", None):
+        ignored = {_WRAPPERS.sub("", name) for name in names}
+        for name, tensor in _named(model):
+            if name in ignored:
+                setattr(tensor, _IGNORED, True)
+    elif isinstance(model, nn.ModuleList):  # several models; DDP does not ask the layers of one either
+        for each in model:
+            mark_ignored(each)
 
 
 def unused(model: nn.Module | None, rules: Sequence[Rule]) -> list[Rule]:
@@ -141,4 +161,4 @@ def rule_of(tensor: Tensor) -> int:
 
 def is_own(tensor: Tensor) -> bool:
     """Whether a worker keeps this parameter to itself."""
-    return bool(getattr(tensor, _RULE, 0) < 0)
+    return bool(getattr(tensor, _RULE, 0) < 0 or getattr(tensor, _IGNORED, False))
