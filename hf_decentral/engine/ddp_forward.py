@@ -1,7 +1,11 @@
-"""Name a lost worker in DDP's forward pass, which broadcasts buffers and, once, the order of its buckets."""
+"""Name a lost worker in DDP's forward pass, which broadcasts buffers and, once, the order of its buckets.
+
+It is also the first place where the arguments of ``model.join()`` can be seen.
+"""
 
 from __future__ import annotations
 
+import logging
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -12,6 +16,7 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
+logger = logging.getLogger(__name__)
 Naming = Callable[[], AbstractContextManager[None]]
 
 
@@ -31,11 +36,25 @@ class _PreForward:
         # Weak, so that DDP's buckets are freed with its last reference.
         self._model, self._naming = weakref.ref(model), naming
         self._original: Callable[..., Any] = type(model)._pre_forward
+        self._warned = False
 
     @_disable_dynamo  # unlike torch.compiler.disable, it does not import the compiler here
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        model = self._model()
+        if not self._warned and _divides_wrongly(model):
+            self._warned = True
+            logger.warning(
+                "join(divide_by_initial_world_size=False) has no effect on a model with a communication "
+                "hook, such as int4 or bf16: workers that have finished count as zeros in the mean. "
+                "Use averaging='plain', or give all workers equally many batches."
+            )
         with self._naming():
-            return self._original(self._model(), *args, **kwargs)
+            return self._original(model, *args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return partial, (self._original, self._model())  # a copy of the model gets torch's own method
+
+
+def _divides_wrongly(model: Any) -> bool:
+    """Return whether ``join()`` asks for the mean of the remaining workers; DDP tells no hook how many."""
+    return not getattr(model, "_divide_by_initial_world_size", True) and bool(model._comm_hooks)
