@@ -5,10 +5,8 @@ started.
 from __future__ import annotations
 
 import itertools
-import json
 import math
-import pickle
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean, mean
@@ -21,17 +19,16 @@ from rich.table import Table
 
 from hf_decentral import pictures
 from hf_decentral.cli.app import add, argument, console, errors, flag
+from hf_decentral.cli.topology_files import read
 from hf_decentral.cli.values import blind, check_topologies, hosts_of, whole_numbers
 from hf_decentral.errors import (
-    DataError,
     SettingsError,
     TopologyError,
     expectation,
     out_of_range,
-    unknown_name,
 )
 from hf_decentral.files import write_json
-from hf_decentral.topology import TABLE, Round, Spectrum, Topology, build, custom, from_graph, names, spectrum
+from hf_decentral.topology import TABLE, Round, Spectrum, Topology, build, names, spectrum
 from hf_decentral.topology.base import hosts_members
 from hf_decentral.topology.shards import sharded
 from hf_decentral.topology.spectrum import MOST_ROUNDS, left_of_a_round, mean_sent, sent, speed
@@ -268,50 +265,6 @@ def _connections(round: Round, places: list[Point]) -> tuple[list[Segment], list
                 elif i < j:
                     lines.append((places[i], places[j]))
     return lines, arrows
-
-
-def _pairs(path: Path) -> list[tuple[int, int]]:
-    """Two workers a line; what follows them, and lines that begin with ``#``, has no effect."""
-    pairs = []
-    for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
-        if words := line.split("#")[0].split():
-            try:
-                pairs.append((int(words[0]), int(words[1])))
-            except (IndexError, ValueError):
-                raise ValueError(f"line {number} does not begin with two workers: {line!r}") from None
-    return pairs
-
-
-def read(path: Path, workers: int | None) -> Topology:
-    """The topology of a file: an edge list (``.edgelist``), or weights (the other kinds)."""
-    import numpy as np
-    import torch
-
-    readers: dict[str, Callable[[Path], Any]] = {
-        ".csv": lambda path: np.loadtxt(path, delimiter=",", ndmin=2),
-        ".edgelist": _pairs,
-        ".json": lambda path: json.loads(path.read_text(encoding="utf-8")),
-        ".npy": lambda path: np.load(path, allow_pickle=False),
-        ".pt": lambda path: torch.load(path, map_location="cpu", weights_only=True),
-    }
-    if path.suffix not in readers:
-        raise unknown_name("ending of a file with weights", path.suffix, readers)
-    try:
-        content = readers[path.suffix](path)
-    except (OSError, ValueError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
-        cause = str(error).split("\n")[0]
-        raise DataError(
-            f"{str(path)!r} cannot be read ({cause})",
-            "expected weights in .json, .csv, .npy or .pt, or two workers a line in .edgelist",
-            "write it again, for example with numpy.savetxt(file, weights, delimiter=',')",
-        ) from error
-    if path.suffix == ".edgelist":
-        return from_graph(content, workers, name=path.name)
-    topology = custom(content, name=path.name)
-    if workers not in (None, topology.workers):
-        advice = "leave it out, or give another file"
-        raise out_of_range("--workers", workers, f"{topology.workers}, the workers of {path.name}", advice)
-    return topology
 
 
 def facts(topology: Topology, numbers: Spectrum | None) -> dict[str, object]:

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from hf_decentral.cli.topology_files import read
 from hf_decentral.topology import build
 
 RING = build("ring", 6)(0).matrix()
@@ -55,6 +56,23 @@ def test_several_matrices_are_a_period(typed, tmp_path: Path, ending: str) -> No
     assert "period: 4" in out and "exact mean after 4 steps" in out
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.JSON", "[[0.5, 0.5], [0.5, 0.5]]"),
+        ("a.edgelist", "0 1\r\n"),
+        ("a.CSV", '"0.5","0.5",\r\n  \r\n0.5, 0.5,  # comment\r\n,,\r\n'),
+        ("a.csv", "sep=;\n0,5;0,5\n0,5;0,5\n"),
+        ("a.csv", "0,5\t0,5\n0.5\t0.5\n"),
+        ("a.csv", "5e-1  5e-1\n 5e-1 5e-1\n"),
+    ],
+)
+def test_files_as_windows_and_spreadsheets_save_them(tmp_path: Path, name, text, encoding) -> None:
+    (tmp_path / name).write_bytes(text.encode(encoding))
+    assert read(tmp_path / name, None)(0).matrix().tolist() == [[0.5, 0.5], [0.5, 0.5]]
+
+
 def test_an_edge_list_gets_metropolis_weights(typed, tmp_path: Path) -> None:
     text = "# a star, as networkx writes it\n0 1 {}\n\n0 2 {'weight': 3}\n3 0\n0 4  # a comment\n"
     file = written(tmp_path / "star.edgelist", text)
@@ -75,6 +93,9 @@ def test_an_edge_list_gets_metropolis_weights(typed, tmp_path: Path) -> None:
         ("a.csv", "1,2\n3\n", (), "cannot be read"),
         ("a.csv", "a,b\nc,d\n", (), "cannot be read"),
         ("a.csv", "0.5,0.4\n0.5,0.5\n", (), "Row 0 sums to 0.9"),
+        ("a.csv", "0.5,0.5\n#DIV/0!,0.5\n", (), "line 2 has '#DIV/0!'"),
+        ("a.csv", "0.5,,0.5\n", (), "line 1 has ''"),
+        ("a.csv", "", (), "no numbers"),
         ("a.npy", "no array", (), "cannot be read"),
         ("a.pt", "no tensor", (), "cannot be read"),
         ("a.edgelist", "0 1\n2\n", (), "line 2 does not begin with two workers: '2'"),

@@ -1,0 +1,96 @@
+"""Read the weights or the graph of a topology from a file."""
+
+from __future__ import annotations
+
+import csv
+import json
+import pickle
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from hf_decentral.errors import DataError, out_of_range, unknown_name
+from hf_decentral.files import read_text
+from hf_decentral.topology import Topology, custom, from_graph
+
+_COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?]).*")  # not a spreadsheet's #DIV/0!
+
+
+def read(path: Path, workers: int | None) -> Topology:
+    """Return the topology of a file: an edge list (``.edgelist``), or weights (the other kinds)."""
+    import numpy as np
+    import torch
+
+    readers: dict[str, Callable[[Path], Any]] = {
+        ".csv": _read_table,
+        ".edgelist": _read_edges,
+        ".json": lambda path: json.loads(read_text(path)),
+        ".npy": lambda path: np.load(path, allow_pickle=False),
+        ".pt": lambda path: torch.load(path, map_location="cpu", weights_only=True),
+    }
+    suffix = path.suffix.lower()
+    if suffix not in readers:
+        raise unknown_name("ending of a file with weights", path.suffix, readers)
+    try:
+        content = readers[suffix](path)
+    except (OSError, ValueError, RuntimeError, EOFError, pickle.UnpicklingError, csv.Error) as error:
+        cause = str(error).split("\n")[0]
+        raise DataError(
+            f"{str(path)!r} cannot be read ({cause})",
+            "expected weights in .json, .csv, .npy or .pt, or two workers a line in .edgelist",
+            "correct it, or write it again, for example with numpy.save(file, weights)",
+        ) from error
+    if suffix == ".edgelist":
+        return from_graph(content, workers, name=path.name)
+    topology = custom(content, name=path.name)
+    if workers not in (None, topology.workers):
+        advice = "leave it out, or give another file"
+        raise out_of_range("--workers", workers, f"{topology.workers}, the workers of {path.name}", advice)
+    return topology
+
+
+def _read_lines(path: Path) -> list[tuple[int, str]]:
+    """Return the number and text of each line that holds more than a comment."""
+    lines = (_COMMENT.sub("", line) for line in read_text(path).splitlines())
+    return [(number, line) for number, line in enumerate(lines, 1) if line.strip()]
+
+
+def _read_edges(path: Path) -> list[tuple[int, int]]:
+    """Return the two workers with which each line begins."""
+    edges = []
+    for number, line in _read_lines(path):
+        try:
+            first, second, *_ = line.split()
+            edges.append((int(first), int(second)))
+        except ValueError:
+            raise ValueError(f"line {number} does not begin with two workers: {line!r}") from None
+    return edges
+
+
+def _read_table(path: Path) -> list[list[float]]:
+    """Return numbers that are separated by semicolons, tabs, commas or spaces."""
+    lines = [(number, line) for number, line in _read_lines(path) if not line.startswith("sep=")]
+    marks = (mark for mark in ";\t," if all(mark in line.strip() for _, line in lines))
+    separator = next(marks, "," if any("," in line for _, line in lines) else " ")
+    rows: list[list[float]] = []
+    for number, line in lines:
+        cells = [
+            cell.strip() for cell in next(csv.reader([line], delimiter=separator, skipinitialspace=True))
+        ]
+        while cells and not cells[-1]:  # spreadsheets pad rows, and write empty ones
+            cells.pop()
+        if cells:
+            rows.append([_parse_weight(cell, number) for cell in cells])
+            if len(cells) != len(rows[0]):
+                raise ValueError(f"line {number} has {len(cells)} numbers, and the first row {len(rows[0])}")
+    if not rows:
+        raise ValueError("it holds no numbers")
+    return rows
+
+
+def _parse_weight(cell: str, line: int) -> float:
+    try:
+        return float(cell.replace(",", "."))  # no weight is above 1, so a comma cannot group thousands
+    except ValueError:
+        raise ValueError(f"line {line} has {cell!r} in the place of a number") from None
