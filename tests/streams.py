@@ -217,3 +217,24 @@ def stand_in_gpu():
         patch.setattr(exchange, "time", SimpleNamespace(perf_counter=lambda: 0.0))  # queueing takes no time
         with gpu:
             yield gpu
+
+
+@contextmanager
+def reusing_freed_memory(gpu, module):
+    """Turn early frees into wrong numbers: once a line of this module has had one, it writes zeros.
+
+    Operations run at once here, so the access that came too late cannot itself be spoiled.
+    """
+    book = gpu._book
+
+    def spoil(stream, read, written):
+        book(stream, read, written)
+        if (place := _place()).startswith(module) and place in gpu.early_frees:
+            for tensor in _with_data(written):
+                tensor.zero_()
+
+    gpu._book = spoil
+    try:
+        yield
+    finally:
+        del gpu._book

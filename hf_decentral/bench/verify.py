@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import sys
+from argparse import ArgumentParser
 from collections.abc import Callable, Iterable
 from copy import deepcopy
 from functools import partial
@@ -13,51 +14,74 @@ from functools import partial
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.bench.models import World, join
 from hf_decentral.bench.settings import Settings
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.bucket import local
+from hf_decentral.transport.background import on_stream
 
 _WIDTH, _STEPS = 256, 8
+_DELAY_CYCLES = 2 * 10**8  # about 0.1 s, much longer than the model's backward pass
+NO_COMPILER = "torch.compile failed, so the quantizer stays eager"
 
 
-def _model(world: World) -> nn.Module:
+def _model(world: World, layers: int = 2) -> nn.Sequential:
     torch.manual_seed(world.worker)
-    return nn.Sequential(*(nn.Linear(_WIDTH, _WIDTH) for _ in range(2))).to(world.device)
+    return nn.Sequential(*(nn.Linear(_WIDTH, _WIDTH) for _ in range(layers))).to(world.device)
 
 
 def _flat(tensors: Iterable[Tensor | None]) -> Tensor:
-    return torch.cat([tensor.detach().flatten() for tensor in tensors if tensor is not None])
+    return torch.cat([local(tensor.detach()).flatten() for tensor in tensors if tensor is not None])
 
 
-def _error(result: Tensor, own: Tensor) -> float:
-    """Return the distance of a result from the mean of every worker's ``own``, relative to that mean."""
+def _mean_(own: Tensor) -> Tensor:
     dist.all_reduce(own.div_(dist.get_world_size()))
-    return float((result - own).norm() / own.norm())
+    return own
 
 
-def _gossip(averaging: str, world: World) -> float:
+def _error(result: Tensor, expected: Tensor) -> float:
+    return float((result - expected).norm() / expected.norm())
+
+
+def _splits_in_two(world: World) -> bool:
+    return world.workers >= 4 and world.workers % 2 == 0
+
+
+def _share_hosts(world: World) -> tuple[int, ...]:
+    """Return two equal hosts of several workers, or else one host of all."""
+    return tuple(2 * worker // world.workers * _splits_in_two(world) for worker in range(world.workers))
+
+
+def _gossip(averaging: str, world: World, shared_hosts: bool = False) -> float:
     """One round among all workers gives the mean of their local updates."""
     model = _model(world)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    handle = gossip(decentralize(optimizer, "complete", averaging=averaging))
+    topology, hosts = ("hierarchical", _share_hosts(world)) if shared_hosts else ("complete", None)
+    handle = gossip(decentralize(optimizer, topology, averaging=averaging, hosts=hosts))
     for parameter in model.parameters():
         parameter.grad = torch.randn_like(parameter)
     optimizer.step()
     own = _flat(model.parameters())
     handle.remove()
-    error = _error(_flat(model.parameters()), own)
+    error = _error(_flat(model.parameters()), _mean_(own))
     handle.transport.release()
     return error
 
 
-def _all_reduce(code: str, world: World) -> float:
+def _all_reduce(code: str, world: World, shared_hosts: bool = False, compiled: bool = False) -> float | None:
     """Over several steps the residuals make up for all but the last quantization error."""
     model = _model(world)
-    wrapped, handler = DistributedDataParallel(model), CodedAllReduce(code)
+    wrapped = DistributedDataParallel(model)
+    handler = CodedAllReduce(code, _share_hosts(world) if shared_hosts else None)
     handler.attach(wrapped)
+    if compiled and not all(world.gather(handler.compile())):
+        handler.close()
+        return None
     reference, means = deepcopy(model), []
     for x in torch.randn(_STEPS, 32, _WIDTH, device=world.device):
         model.zero_grad()
@@ -65,28 +89,66 @@ def _all_reduce(code: str, world: World) -> float:
             called(x).sin().sum().backward()
         means.append(_flat(p.grad for p in model.parameters()))
     total = torch.stack(means).sum(0)
-    error = _error(total, _flat(p.grad for p in reference.parameters()))
+    error = _error(total, _mean_(_flat(p.grad for p in reference.parameters())))
     equal = len(set(world.gather(int(total.view(torch.int32).sum())))) == 1
     handler.close()
     return error if equal else float("inf")  # replicas would drift apart
 
 
-CASES: dict[str, tuple[Callable[[World], float], float]] = {
+def _fsdp(world: World) -> float:
+    """FSDP2 in bf16 frees each layer's buffer early: a reduction that starts late must still find it."""
+    shards = 2 if _splits_in_two(world) else 1
+    mesh = init_device_mesh(
+        world.device.type, (world.workers // shards, shards), mesh_dim_names=("dp", "shard")
+    )
+    model = _model(world, layers=4)
+    for parameter in model.parameters():
+        dist.broadcast(parameter.detach(), src=0)
+    reference = deepcopy(model).bfloat16()
+    for module in (*model, model):
+        fully_shard(module, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+    handler = CodedAllReduce("int8", mesh=mesh["dp"])
+    handler.attach(model)
+    for x in torch.randn(_STEPS, 32, _WIDTH, device=world.device, dtype=torch.bfloat16):
+        reference(x).float().sin().sum().backward()
+        loss = model(x).float().sin().sum()
+        if x.is_cuda:  # as a slow network would
+            on_stream(partial(torch.cuda._sleep, _DELAY_CYCLES), lane=0)
+        loss.backward()
+    means = (
+        _mean_(_flat([p.grad]).float()).chunk(shards)[world.worker % shards] for p in reference.parameters()
+    )
+    error = _error(_flat(p.grad for p in model.parameters()), _flat(means))
+    handler.close()
+    return error
+
+
+Cases = dict[str, tuple[Callable[[World], float | None], float]]
+"""What returns a relative error (None: it cannot compile), and the largest one that rounding explains."""
+
+CASES: Cases = {
     "gossip": (partial(_gossip, "plain"), 1e-5),
     "gossip int8": (partial(_gossip, "int8"), 0.1),
+    "gossip on shared hosts": (partial(_gossip, "plain", shared_hosts=True), 1e-5),
     "All-Reduce int8": (partial(_all_reduce, "int8"), 0.01),
     "All-Reduce int4": (partial(_all_reduce, "int4"), 0.15),
     "All-Reduce int2": (partial(_all_reduce, "int2"), 0.15),
     "All-Reduce int1": (partial(_all_reduce, "int1"), 0.15),
+    "int4 on shared hosts": (partial(_all_reduce, "int4", shared_hosts=True), 0.15),
+    "int8 under FSDP2 in bf16": (_fsdp, 0.05),
 }
-"""What returns a relative error, and the largest one that rounding explains."""
+# Last, since a process keeps its compiled quantizers.
+COMPILED: Cases = {"int4 compiled": (partial(_all_reduce, "int4", compiled=True), 0.15)}
 
 
-def verify(world: World) -> tuple[bool, str]:
+def verify(world: World, cases: Cases = CASES) -> tuple[bool, str]:
     """Return whether all cases pass on all workers, and a line that reports them. Collective."""
     passed, parts = True, []
-    for name, (case, limit) in CASES.items():
-        error = float(torch.tensor(world.gather(case(world))).max())  # unlike max(), it keeps a NaN
+    for name, (case, limit) in cases.items():
+        if None in (errors := world.gather(case(world))):
+            parts.append(f"{name}: {NO_COMPILER}")
+            continue
+        error = float(torch.tensor(errors).max())  # unlike max(), it keeps a NaN
         passed &= error <= limit
         parts.append(f"{name} {error:.1g}" + ("" if error <= limit else f" (expected at most {limit:g})"))
     where = f"{world.workers} processes, {dist.get_backend()}"
@@ -95,8 +157,13 @@ def verify(world: World) -> tuple[bool, str]:
 
 def main() -> None:
     """Be one of the workers that torchrun's variables describe."""
+    parser = ArgumentParser(description=__doc__)
+    parser.add_argument("--compile", action="store_true", help="check the compiled quantizer on CPUs too")
+    asked = parser.parse_args().compile
     world = join(Settings())
-    passed, report = verify(world)
+    compiles = asked or world.device.type == "cuda"
+    passed, report = verify(world, CASES | COMPILED if compiles else CASES)
+    report += "" if compiles else "; --compile also checks the compiled quantizer"
     dist.destroy_process_group()
     if not passed:
         sys.exit(report)

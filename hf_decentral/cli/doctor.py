@@ -149,11 +149,20 @@ def shared_memory(environment: Mapping[str, str]) -> Iterator[Check]:
 
 
 def settings(environment: Mapping[str, str]) -> Iterator[Check]:
-    """What DecentralizedPlugin() would choose here, and from where."""
-    from hf_decentral.plugin.settings import resolve
+    """The settings that a run would get here, and from where."""
+    from hf_decentral.plugin.settings import allreduce_by_default, resolve
 
     try:
-        yield examined("settings", resolve({}, environment).describe())
+        run = resolve({}, environment)
+        state = run.describe()
+        if not run.fixed("topology"):
+            usual = allreduce_by_default(run)
+            kept = "keep stock DDP" if usual.averaging == "plain" else f"use All-Reduce in {usual.averaging}"
+            state = (
+                f"no topology is named, so unmodified scripts and the Trainer {kept}; with "
+                f"DecentralizedPlugin() or --optim accumadam: {state}"
+            )
+        yield examined("settings", state)
     except DecentralizedError as error:
         yield examined("settings", str(error), "mend that variable or file")
 
@@ -201,31 +210,36 @@ def launch_file(environment: Mapping[str, str], path: Path | None = None) -> Ite
     yield examined("launch file", state, fix)
 
 
-_EXCHANGE_SECONDS = 120  # the deadline, for a loaded machine
-_MOST_GPUS = 4
+_EXCHANGE_SECONDS = 400  # the deadline, for a loaded machine that compiles
+_WORKERS = 4  # two hosts of two
 
 
-def exchange(environment: Mapping[str, str]) -> Iterator[Check]:
+def exchange(environment: Mapping[str, str], compiled: bool = False) -> Iterator[Check]:
     """Gossip and quantized All-Reduce against a plain All-Reduce: on GPUs if there are two, else on CPUs."""
     import torch
 
+    from hf_decentral.bench.verify import NO_COMPILER
+
     if environment.get("RANK", "0") != "0":
         return  # nobody reads their rows, and they would crowd the GPUs
-    gpus = min(torch.cuda.device_count(), _MOST_GPUS)
+    gpus = min(torch.cuda.device_count(), _WORKERS)
     began = time.monotonic()
-    passed, report = _verify(environment, max(2, gpus))
+    passed, report = _verify(environment, gpus if gpus > 1 else _WORKERS, compiled)
     state = f"{report}; {time.monotonic() - began:.0f} s" + ("; NCCL needs two GPUs" if gpus == 1 else "")
     network = "run again with NCCL_DEBUG=WARN" if gpus > 1 else "export GLOO_SOCKET_IFNAME=lo"
     fix = f"do not train with a method whose error is too large; if the processes did not meet, {network}"
     yield examined("exchange", state, "" if passed else fix)
+    if NO_COMPILER in report:
+        fix = "install a C++ compiler, and Triton for GPUs; large models quantize more slowly without them"
+        yield examined("compiler", NO_COMPILER, fix, "warn")
 
 
-def _verify(environment: Mapping[str, str], count: int) -> tuple[bool, str]:
+def _verify(environment: Mapping[str, str], count: int, compiled: bool) -> tuple[bool, str]:
     """Run ``bench.verify`` on some workers; return whether it passed, and its report or first error."""
     shared = {name: value for name, value in environment.items() if not name.startswith("TORCHELASTIC_")}
     shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
     shared |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(count))
-    command = [sys.executable, "-m", "hf_decentral.bench.verify"]
+    command = [sys.executable, "-m", "hf_decentral.bench.verify", *["--compile"] * compiled]
     with ExitStack() as stack:
         logs = [stack.enter_context(TemporaryFile("w+", errors="replace")) for _ in range(count)]
         workers = []
@@ -259,12 +273,14 @@ CHECKS: tuple[Callable[[Mapping[str, str]], Iterator[Check]], ...] = (
 COLOURS = {"ok": "green", "warn": "yellow", "fail": "red"}
 
 
-def examine(environment: Mapping[str, str], config_file: Path | None = None) -> list[Check]:
+def examine(
+    environment: Mapping[str, str], config_file: Path | None = None, compiled: bool = False
+) -> list[Check]:
     """Make every check; one that breaks is a finding too."""
     checks: list[Check] = []
     for check in CHECKS:
         try:
-            checks += check(environment)
+            checks += exchange(environment, compiled) if check is exchange else check(environment)
         except Exception as error:  # a doctor that falls over has found something
             cause = f"{type(error).__name__}: {error}"
             checks.append(examined(check.__name__, cause, "the check itself failed; read its message"))
@@ -289,10 +305,11 @@ class Doctor:
 
     config_file: Path | None = flag(None, "Launch file to look at; default: the user's own.")
     json: Path | None = flag(None, "Write the result there as JSON.")
+    compile: bool = flag(False, "Check the compiled quantizer on CPUs too; on GPUs it always is.")
 
     def run(self) -> None:
         """Make every check."""
-        checks = examine(os.environ, self.config_file)
+        checks = examine(os.environ, self.config_file, self.compile)
         healthy = all(check.status != "fail" for check in checks)
         if os.environ.get("RANK", "0") != "0":
             return  # one process shows the result; an exit code here would end the launch too early

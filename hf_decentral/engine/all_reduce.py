@@ -204,6 +204,10 @@ class CodedAllReduce:
         self._pipeline.connect(like)
         self._lay_out("", {name: self._shapes[name] for name in reduced}, like.device)
 
+    def compile(self) -> bool:
+        """Compile the quantizer for an attached DDP model, however small; return whether that worked."""
+        return self._reductions[""].fuse()
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return the quantization residuals of this process, flat, by the names of the parameters.
 

@@ -20,7 +20,7 @@ from hf_decentral.codecs import tiles as tiling
 from hf_decentral.codecs.low_bit import LowBitQuantizer
 from hf_decentral.codecs.quantizer import BITS, Quantizer
 from hf_decentral.codecs.tiles import Piece, Shapes
-from hf_decentral.errors import CheckpointError, unknown_name
+from hf_decentral.errors import CheckpointError, SettingsError, unknown_name
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps, run_in_memory
 
 logger = logging.getLogger(__name__)
@@ -62,6 +62,12 @@ class Reduction:
         self, shapes: Shapes, bits: int, position: Position, device: torch.device, numbers: int | None = None
     ) -> None:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
+        if bits < 4 and position.hosts > 1 and device.type == "mps":
+            raise SettingsError(
+                f"averaging='int{bits}' was chosen for gradients on {device}",
+                "int1 and int2 compute in float64, which Apple's GPUs lack",
+                "choose averaging='int4', or train on the CPU",
+            )
         self._position, self._workers = position, position.hosts * position.workers_per_host
         size = tiling.piece_size(numbers or sum(self.sizes.values()), device.type == "cpu")
         self.pieces = tiling.cut(shapes, size, self._workers, bits if position.hosts > 1 else None)
@@ -96,13 +102,15 @@ class Reduction:
                 name,
             )
 
-    def fuse(self) -> None:
-        """Compile the quantizers, where a compiler works."""
+    def fuse(self) -> bool:
+        """Compile the quantizers; return False if one stays eager, for lack of a compiler that works."""
+        fused = True
         for piece, quantizer in self._quantizers.items():
             hosts, shard = self._residuals[piece].shape[:2]
             if isinstance(quantizer, Quantizer):
                 _announce_compiling()
-                _fused(quantizer, (piece.shape[0], (hosts - 1) * shard, shard), self.checksum.device)
+                fused &= _fused(quantizer, (piece.shape[0], (hosts - 1) * shard, shard), self.checksum.device)
+        return fused
 
     def steps(self, piece: Piece, gradients: Mapping[str, Tensor]) -> Steps:
         """Replace a piece of the flat gradients by its mean over the workers."""

@@ -1,10 +1,18 @@
 """The doctor's comparison with a plain All-Reduce passes a working network and fails a broken one."""
 
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+import torch
 import torch.distributed as dist
 
 from hf_decentral.bench.models import World
-from hf_decentral.bench.verify import CASES, verify
+from hf_decentral.bench.verify import CASES, COMPILED, NO_COMPILER, verify
+from hf_decentral.codecs import quantizer
+from hf_decentral.engine import reduction
 from tests.processes import run
+from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
 
 
 def verified(rank, broken):
@@ -35,3 +43,50 @@ def test_four_workers_pass():
 def test_damaged_messages_fail_every_case():
     for passed, report in run(2, verified, True):
         assert not passed and report.count("expected at most") == len(CASES), report
+
+
+def verify_fsdp_on_streams(world):
+    delayed = []
+    with stand_in_gpu() as gpu, reusing_freed_memory(gpu, "hf_decentral.codecs.tiles"):
+        streams = {"Stream": lambda *_, **__: Stream(gpu), "current_stream": lambda *_: gpu.current}
+        with (
+            patch.multiple(torch.cpu, stream=gpu.on, Event=partial(Event, gpu), **streams),
+            patch.object(torch.cuda, "_sleep", lambda cycles: delayed.append(gpu.current is not gpu.main)),
+        ):
+            gpu.main_guards = False  # FSDP2's stream takes the next buffer without waiting for the main one
+            passed, report = verify(world, {name: case for name, case in CASES.items() if "FSDP2" in name})
+    assert delayed and all(delayed)
+    return passed, report
+
+
+def verify_faults(rank):
+    world, record = World(rank, 2), Gpu.record_stream
+    results = {"recorded": verify_fsdp_on_streams(world)}
+    with patch.object(
+        Gpu, "record_stream", lambda gpu, t, on: t.dtype == torch.bfloat16 or record(gpu, t, on)
+    ):
+        results["not recorded"] = verify_fsdp_on_streams(world)
+    with patch.object(torch, "compile", partial(torch.compile, backend="eager")):  # inductor takes a minute
+        results["compiled"] = verify(world, COMPILED)
+    reduction._fused.cache_clear()
+    if rank:
+        quantizer._without_compiler.add(torch.device("cpu"))
+    else:
+        reduction._fused = lambda *_: True
+    return results | {"no compiler": verify(world, COMPILED)}
+
+
+@pytest.fixture(scope="module")
+def faults():
+    return run(2, verify_faults, timeout=240)
+
+
+def test_a_buffer_that_fsdp_frees_too_early_fails_the_check(faults):
+    for results in faults:
+        assert results["recorded"][0] and not results["not recorded"][0], results
+
+
+def test_the_compiled_quantizer_is_checked_or_reported_as_missing(faults):
+    for results in faults:
+        assert results["compiled"][0] and NO_COMPILER not in results["compiled"][1]
+        assert results["no compiler"][0] and NO_COMPILER in results["no compiler"][1]

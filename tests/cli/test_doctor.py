@@ -48,7 +48,24 @@ def test_a_healthy_machine(tmp_path: Path):
     assert rows["exchange"]["status"] == "ok"
     assert all(case in rows["exchange"]["found"] for case in ("gossip", "All-Reduce int4", "All-Reduce int1"))
     assert all(check["fix"] for check in rows.values() if check["status"] != "ok")
-    assert "topology=aer (default)" in rows["settings"]["found"]
+    assert all(case in rows["exchange"]["found"] for case in ("4 processes", "shared hosts", "FSDP2"))
+
+
+@pytest.mark.parametrize(
+    ("environment", "start"),
+    [
+        ({}, "no topology is named, so unmodified scripts and the Trainer keep stock DDP;"),
+        (
+            {"DECENTRAL_AVERAGING": "int4"},
+            "no topology is named, so unmodified scripts and the Trainer use All-Reduce in int4;",
+        ),
+        ({"DECENTRAL_TOPOLOGY": "ring"}, "topology=ring (environment)"),
+    ],
+)
+def test_the_settings_say_what_an_unmodified_script_gets(environment, start):
+    found = only(doctor.settings(environment)).found
+    assert found.startswith(start)
+    assert ("topology=aer (default)" in found) == ("DECENTRAL_TOPOLOGY" not in environment)
 
 
 def launched_doctor(path: Path, **environment: str) -> dict[str, dict[str, str]]:
@@ -124,7 +141,8 @@ def test_an_unknown_interface():
 
 
 @pytest.mark.processes
-def test_an_exchange_that_cannot_work():
+def test_an_exchange_that_cannot_work(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(doctor.sys, "executable", PYTHON)
     check = only(doctor.exchange({**clean(), "GLOO_SOCKET_IFNAME": "nowhere0"}))
     assert check.status == "fail"
     assert check.found

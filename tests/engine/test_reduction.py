@@ -9,7 +9,9 @@ import torch
 from hf_decentral.codecs.quantizer import BITS
 from hf_decentral.codecs.tiles import bits_per_number, cut
 from hf_decentral.engine.all_reduce import mean_in_codes
-from hf_decentral.engine.reduction import SimulatedAllReduce
+from hf_decentral.engine.reduction import Reduction, SimulatedAllReduce
+from hf_decentral.errors import SettingsError
+from hf_decentral.transport.collectives import Position
 from tests.engine.test_all_reduce_faults import noise
 
 
@@ -108,3 +110,8 @@ def test_the_released_function_for_flat_gradients_keeps_its_residuals():
     total = sum(mean_in_codes("int4", gradients, residuals) for _ in range(2))
     assert residuals.abs().max() > 0.01
     torch.testing.assert_close(total + residuals.mean(0), 2 * gradients.mean(0))
+
+
+def test_one_and_two_bits_are_refused_on_apples_gpus():
+    with pytest.raises(SettingsError, match="int1.*mps"):
+        Reduction({"weight": [256, 256]}, 1, Position(0, 2), torch.device("mps"))
