@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 
 from hf_decentral import files
-from hf_decentral.checkpoint.folder import is_complete
+from hf_decentral.checkpoint.folder import is_complete, lacks_mean
 from hf_decentral.errors import DataError, SettingsError, no_traceback
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.preparing import preparing
@@ -173,7 +173,7 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
             batches.set_epoch(epoch)
             total += sum(int(targets[rows].sum()) for rows in islice(batches, left))
             left, epoch = left - len(batches), epoch + 1
-        return sum(self.plugin.gather(total))
+        return sum(self.plugin.handler.gather(total))
 
 
 def check(s: Settings) -> None:
@@ -302,7 +302,7 @@ def use_last(trainer: TranslationTrainer, number: int) -> None:
     saved = checkpoints(Path(trainer.args.output_dir))
     # A higher step than the last one is of another run in the same folder.
     folders = [folder for step, folder in saved.items() if step <= trainer.state.global_step]
-    folders = list(filter(is_complete, folders))
+    folders = [folder for folder in folders if is_complete(folder) and not lacks_mean(folder)]
     trainer.model.load_state_dict(average_checkpoints(folders[-number:]), strict=False)
 
 

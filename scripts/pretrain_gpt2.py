@@ -18,6 +18,7 @@ import sys
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from fractions import Fraction
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -344,12 +345,15 @@ def train(run: Run) -> dict[str, Any]:
             run.meter.count_mean(run.model)
         run.step = step
         run.other_steps += live_hosts(run) - 1
-        length.update(step, run.meter, run.plugin.gather)
+        length.update(step, run.meter, run.plugin.handler.gather)
         bar.total = length.total
         bar.update(step - bar.n)
         evaluated = length.validates(step)
         logged, saved = evaluated or step % s.log_every == 0, s.save_every > 0 and step % s.save_every == 0
-        if paused := evaluated or saved:
+        paused, goes_on = evaluated or saved, step < length.total
+        if paused and goes_on and run.plugin.gossips:  # the mean of all workers may take too long
+            run.plugin.exit_if_preempted(partial(save_last, run, bar, losses if logged else []))
+        if paused:
             run.meter.stop(step)
         elif logged:
             run.meter.lap(step)
@@ -362,8 +366,8 @@ def train(run: Run) -> dict[str, Any]:
             run.folder.save(step)
         if paused:
             run.meter.start(step)
-        if step < length.total:
-            run.plugin.exit_if_preempted(lambda: save_last(run, bar))
+        if goes_on:
+            run.plugin.exit_if_preempted(partial(save_last, run, bar, [], saved))
     bar.close()
     accelerator.wait_for_everyone()
     return line
@@ -374,12 +378,14 @@ def live_hosts(run: Run) -> int:
     return len(run.plugin.elastic.slots) if run.plugin.elastic else 1
 
 
-def save_last(run: Run, bar: tqdm[Any]) -> Path:
-    """Save a checkpoint after SIGTERM or Ctrl-C, unless this step has one; return its folder."""
+def save_last(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saved: bool = False) -> Path:
+    """Log these losses and save after a signal, unless this step was saved; return the checkpoint."""
     bar.close()
-    if run.settings.save_every and run.step % run.settings.save_every == 0:
+    if saved:
         return run.folder.checkpoints()[-1]
     run.meter.stop(run.step)
+    if losses:
+        run.folder.log(measure(run, torch.stack(losses).mean(), evaluated=False))
     return run.folder.save(run.step)
 
 
@@ -392,7 +398,7 @@ def measure(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
         "tokens": int((run.step + run.other_steps) * step_tokens),
         **run.meter.totals(),
         "train_loss_worker": loss.item(),
-        "train_loss": statistics.fmean(plugin.gather(loss.item())),
+        "train_loss": statistics.fmean(plugin.handler.gather(loss.item())),
         "learning_rate": run.scheduler.get_last_lr()[0],
         "tokens_per_second": float(step_tokens * live_hosts(run)) * run.meter.steps_per_second,
         "consensus_distance": estimate_distance(plugin),
@@ -412,7 +418,7 @@ def evaluate(run: Run) -> float:
     model.eval()
     total = torch.zeros(2, dtype=torch.float32, device=accelerator.device)  # sum of losses, contexts
     # Devices that share a model compute every batch together, so those with fewer add some that do not count.
-    missing = max(run.plugin.gather(len(run.held_out))) - len(run.held_out)
+    missing = max(run.plugin.handler.gather(len(run.held_out))) - len(run.held_out)
     blanks = [torch.zeros(1, run.settings.block_size, dtype=torch.long)] * missing
     with torch.no_grad(), accelerator.autocast():
         for number, batch in enumerate(run.held_out + blanks):
@@ -421,7 +427,7 @@ def evaluate(run: Run) -> float:
             contexts = len(tokens) if number < len(run.held_out) else 0
             total += torch.stack([loss * contexts, torch.full_like(loss, contexts)])
     model.train()
-    sums, contexts = zip(*run.plugin.gather(total.tolist()), strict=True)
+    sums, contexts = zip(*run.plugin.handler.gather(total.tolist()), strict=True)
     return float(sum(sums) / sum(contexts))
 
 

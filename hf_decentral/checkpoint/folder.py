@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 import shutil
 import uuid
 import zlib
@@ -22,6 +23,9 @@ from hf_decentral.errors import CheckpointError, DecentralizedError, by_worker
 
 MANIFEST = "decentral.json"
 JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enable_jit_checkpoint
+WORKER = "decentral_worker_{}.pt"
+REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
+_WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
 Gather = Callable[[Any], list[Any]]
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -174,11 +178,12 @@ class Saving:
     def _commit(self, about: dict[str, Any]) -> None:
         (self.path / self._token).unlink(missing_ok=True)
         files = {p.relative_to(self.path).as_posix(): p for p in sorted(self.path.rglob("*")) if p.is_file()}
+        known = about.get(REPLICAS, {})
         content = {
             **about,
             "token": self._token,
             "files": {name: path.stat().st_size for name, path in files.items()},
-            "crc32": {name: checksum(path) for name, path in files.items()},
+            "crc32": {name: known.get(name) or checksum(path) for name, path in files.items()},
         }
         manifest = self.path / f".{MANIFEST}"
         manifest.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
@@ -201,6 +206,8 @@ class Saving:
         paths: list[Path] = []
         with suppress(FileNotFoundError):  # another host may be doing the same
             paths = sorted(path for path in self._former.rglob("*") if path.is_file())
+        if lacks_mean(self.target):  # older weights would pass for those of this step
+            ours |= {path.name for path in paths if _WEIGHTS.fullmatch(path.name)}
         for path in paths:
             name = path.relative_to(self._former)
             there = self.target / name
@@ -230,6 +237,11 @@ def read_manifest(folder: Path) -> dict[str, Any]:
     except (OSError, ValueError):
         return {}
     return content if isinstance(content, dict) else {}
+
+
+def lacks_mean(folder: Path) -> bool:
+    """Return whether a checkpoint holds only the workers' replicas, as after a signal under gossip."""
+    return REPLICAS in read_manifest(folder)
 
 
 def checksum(path: Path) -> int:
@@ -317,13 +329,14 @@ def last_common(
 def delete_oldest(folders: Sequence[Path], limit: int | None, best: Path | None = None) -> None:
     """Delete the oldest of these checkpoints, oldest first, until ``limit`` are left; None keeps all.
 
-    The last one always stays, the last with finite weights, and the ``best``.
+    The last one always stays, the last with finite weights, the last such with the mean, and the ``best``.
     """
     if limit is None:
         return
     manifests = {folder: read_manifest(folder) for folder in folders}
     finite = [folder for folder, manifest in manifests.items() if manifest and manifest.get("finite", True)]
-    stay = {*folders[-1:], *finite[-1:], best}
+    with_mean = [folder for folder in finite if REPLICAS not in manifests[folder]]
+    stay = {*folders[-1:], *finite[-1:], *with_mean[-1:], best}
     old = [folder for folder in folders if folder not in stay]
     for folder in old[: max(0, len(folders) - limit)]:
         shutil.rmtree(folder, ignore_errors=True)

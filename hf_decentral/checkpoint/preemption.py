@@ -22,6 +22,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 
 from hf_decentral.checkpoint.signals import DeferredSignals, protect_loader_workers
+from hf_decentral.engine import consensus, stopping
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
 from hf_decentral.transport.lost import cause_of
@@ -74,6 +75,7 @@ class Preemption:
             self._thread = threading.Thread(target=self._watch, args=(store,), name="preemption", daemon=True)
             self._thread.start()
         Preemption._latest = self
+        stopping.watch(lambda: self._answered or bool(self.signals.received))
         atexit.register(self.close)
 
     def should_stop(self) -> bool:
@@ -105,7 +107,9 @@ class Preemption:
         """Call ``save``, which may return its folder, and raise :class:`Preempted`. Collective."""
         rank, number = self._cause or (self._rank, signal.SIGTERM)
         try:
-            folder = save()
+            consensus.release_started(_gather)
+            with stopping.saving():
+                folder = save()
             if self._rank == 0:
                 name, where = signal.Signals(number).name, folder or "the checkpoint"
                 logger.warning("Stopped by %s on worker %d. Resume from %s.", name, rank, where)
@@ -123,6 +127,7 @@ class Preemption:
         if self.closed:
             return
         self.closed = True
+        stopping.watch(None)
         atexit.unregister(self.close)
         self.signals.close()
         if self._thread is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from copy import deepcopy
 from itertools import chain
 from typing import Any
@@ -64,10 +64,12 @@ def frozen(model: nn.Module, apart: Iterable[torch.Tensor] = ()) -> set[str]:
     return {name for name in model.state_dict() if name in exact or name.startswith(within)}
 
 
-def whole_state(model: nn.Module, wanted: bool) -> State:
+def whole_state(model: nn.Module, wanted: bool, names: Collection[str] | None = None) -> State:
     """The ``state_dict()`` of a model; of a sharded one with whole tensors on the CPU, or empty where they
-    are not ``wanted``. Collective among the processes that share the model."""
+    are not ``wanted``. Collective among the processes that share the model. ``names`` choose a part of it."""
     state: State = model.state_dict()
+    if names is not None:
+        state = {name: item for name, item in state.items() if name in names}
     if not any(map(spread, state.values())):
         return state
     whole: State = {}
@@ -172,6 +174,14 @@ def load_untied(model: nn.Module, values: State) -> None:
     lost = [n for n in missing if local(own_values[n]).data_ptr() not in loaded]
     if lost or unexpected:
         raise KeyError(f"missing weights {lost}, unexpected weights {unexpected}")
+
+
+def load_part(model: nn.Module, values: State) -> None:
+    """Load whole tensors into a model that may be sharded; weights that they leave out stay."""
+    own_values = model.state_dict()
+    values = {name: _sharded_as(own_values.get(name), value) for name, value in values.items()}
+    if unexpected := model.load_state_dict(values, strict=False).unexpected_keys:
+        raise KeyError(f"unexpected weights {unexpected}")
 
 
 def _sharded_as(like: Any, value: torch.Tensor) -> torch.Tensor:

@@ -8,6 +8,7 @@ The folder of a checkpoint:
     decentral_custom_3.pkl      worker 3's registered objects, where there are any
 
 Under All-Reduce the replicas are equal, and only the first worker's file of each disk holds one.
+A signal under gossip leaves no consensus; see :mod:`hf_decentral.checkpoint.replicas`.
 """
 
 from __future__ import annotations
@@ -25,16 +26,19 @@ from accelerate import Accelerator
 from accelerate.utils import load as load_plain
 from safetensors.torch import load_file, save_file
 
-from hf_decentral.checkpoint import snapshot
+from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.disks import announce_disks
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
+    REPLICAS,
+    WORKER,
     Gather,
     Saving,
     agreed,
     check,
     delete_oldest,
     is_complete,
+    lacks_mean,
     last_common,
     not_loaded,
     number_of,
@@ -48,7 +52,8 @@ from hf_decentral.engine.gradients import finite
 from hf_decentral.engine.handler import SyncHandler, counted
 from hf_decentral.errors import CheckpointError
 
-_WORKER, _CUSTOM = "decentral_worker_{}.pt", "decentral_custom_{}.pkl"
+_CUSTOM = "decentral_custom_{}.pkl"
+_HOOKS = "decentral_hooks"  # without the mean, save hooks see one replica, and write it here
 RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
 _NUMBERED = "checkpoint_"
 logger = logging.getLogger(__name__)
@@ -89,12 +94,12 @@ def write_worker(plugin: Run, folder: Path, state: State) -> None:
     """Write this worker's file."""
     residuals = plugin.handler.state_dict()
     everything = state | {"owed": residuals} if residuals else state
-    torch.save(everything, folder / _WORKER.format(plugin.accelerator.process_index))
+    torch.save(everything, folder / WORKER.format(plugin.accelerator.process_index))
 
 
 def read_worker(plugin: Run, folder: Path) -> State:
     """The file that this worker goes on from, on the CPU."""
-    state: State = load_plain(folder / _WORKER.format(source(plugin, folder)), map_location="cpu")
+    state: State = load_plain(folder / WORKER.format(source(plugin, folder)), map_location="cpu")
     return state
 
 
@@ -111,6 +116,11 @@ def as_many(plugin: Run, manifest: dict[str, Any]) -> bool:
     return _size(manifest) == (plugin.handler.config.workers, plugin.accelerator.num_processes)
 
 
+def continues_each(plugin: Run, manifest: dict[str, Any]) -> bool:
+    """Return whether every worker continues exactly from its own file."""
+    return as_many(plugin, manifest) and (REPLICAS not in manifest or plugin.handler.replicas_differ)
+
+
 def _size(manifest: dict[str, Any]) -> tuple[int, int]:
     """Numbers of workers and of processes."""
     workers = manifest.get("workers", 0)
@@ -120,7 +130,7 @@ def _size(manifest: dict[str, Any]) -> tuple[int, int]:
 def _replicas_fit(plugin: Run, manifest: dict[str, Any]) -> bool:
     """Whether any worker can go on from any other's file: under All-Reduce, unless it holds a part only."""
     workers, processes = _size(manifest)
-    return _one_replica(plugin.handler) and workers == processes
+    return _one_replica(plugin.handler) and workers == processes and REPLICAS not in manifest
 
 
 def _one_replica(handler: SyncHandler) -> bool:
@@ -130,13 +140,13 @@ def _one_replica(handler: SyncHandler) -> bool:
 def workers_in(folder: Path) -> list[int]:
     """The processes whose state lies in a checkpoint; none where that holds a consensus alone."""
     manifest = read_manifest(folder)
-    return [k for k in range(_size(manifest)[1]) if _WORKER.format(k) in manifest.get("files", {})]
+    return [k for k in range(_size(manifest)[1]) if WORKER.format(k) in manifest.get("files", {})]
 
 
 def check_files(plugin: Run, folder: Path) -> None:
     """See that all files that this worker needs are whole; raises Unfit."""
     worker = source(plugin, folder)
-    own = (_WORKER.format(worker), _CUSTOM.format(worker), RESIDUALS.format(worker))
+    own = (WORKER.format(worker), _CUSTOM.format(worker), RESIDUALS.format(worker))
     check(folder, own, first=plugin.accelerator.is_local_main_process)
 
 
@@ -179,7 +189,7 @@ def restore(plugin: Run, folder: Path, read: Callable[[], State], put: Callable[
     state = agreed(plugin.handler.gather, read, not_loaded(folder))
     manifest = read_manifest(folder)
     check_one_save(plugin, folder, manifest.get("token"))
-    same = as_many(plugin, manifest)
+    same = continues_each(plugin, manifest)
     plugin.resume(state["optimizers"], same)
 
     def place() -> None:
@@ -235,7 +245,8 @@ def save_state(
 ) -> Path:
     """Write every worker's state, and the consensus, into a folder. Collective.
 
-    The folder is written aside and renamed, so that a checkpoint of that name survives a failure.
+    The folder is written aside and renamed, so that a checkpoint of that name survives a failure. Inside
+    ``exit_if_preempted`` gossiping workers leave out the consensus.
 
     Args:
         output_dir: the folder; with automatic checkpoint naming, the next numbered one is taken instead.
@@ -255,34 +266,53 @@ def save_state(
     saving.open()
     if accelerator.is_main_process:
         announce_disks(str(target.parent), saving.disks)
-    with ExitStack() as stack:
-        for model in accelerator._models:
-            if plugin.handler.exchanges(model):
-                stack.enter_context(plugin.handler.averaged(model))
-        saving.together(lambda: _write_mean(plugin, saving, safe_serialization))
-    saving.together(lambda: _write_own(plugin, saving))
-    fingerprint = {"fingerprint": snapshot.fingerprint(accelerator)}
-    saving.commit(about(plugin, target, plugin.handler.gather) | fingerprint)
+    facts = _write_all(plugin, saving, safe_serialization)
+    facts["fingerprint"] = snapshot.fingerprint(accelerator)
+    saving.commit(about(plugin, target, plugin.handler.gather) | facts)
     if project.automatic_checkpoint_naming and saving.keeper:
         delete_oldest(list(numbered(target.parent, _NUMBERED).values()), project.total_limit)
     project.iteration += 1
     return target
 
 
-def _write_mean(plugin: Run, saving: Saving, safe: bool) -> None:
+def _write_all(plugin: Run, saving: Saving, safe: bool) -> dict[str, Any]:
+    """Write the files; return what the manifest must say of them. Collective."""
     accelerator = plugin.accelerator
-    weights = [snapshot.whole_state(model, saving.keeper) for model in snapshot.models_of(accelerator)]
+    if replicas.must_skip_mean(plugin.handler):
+        if accelerator._save_model_state_pre_hook:
+            saving.together(lambda: _run_hooks(accelerator, saving.path / _HOOKS, saving.keeper))
+        layouts = [replicas.describe_layout(model) for model in snapshot.models_of(accelerator)]
+        saving.together(lambda: _write_own(plugin, saving, {"layouts": layouts}))
+        return replicas.list_replicas(saving, plugin.handler, accelerator.process_index)
+    with ExitStack() as stack:
+        for model in accelerator._models:
+            if plugin.handler.exchanges(model):
+                stack.enter_context(plugin.handler.averaged(model))
+        saving.together(lambda: _write_mean(plugin, saving, safe))
+    saving.together(lambda: _write_own(plugin, saving, {}))
+    return {}
+
+
+def _run_hooks(accelerator: Accelerator, folder: Path, keeper: bool) -> list[State]:
+    """Run the save hooks; return the weights that they leave to be written."""
+    weights = [snapshot.whole_state(model, keeper) for model in snapshot.models_of(accelerator)]
+    folder.mkdir(exist_ok=True)
     for hook in accelerator._save_model_state_pre_hook.values():
-        hook(accelerator._models, weights, str(saving.path))  # as in Accelerate, it may take weights out
+        hook(accelerator._models, weights, str(folder))  # as in Accelerate, it may take weights out
+    return weights
+
+
+def _write_mean(plugin: Run, saving: Saving, safe: bool) -> None:
+    weights = _run_hooks(plugin.accelerator, saving.path, saving.keeper)
     if saving.keeper:
         for k, state in enumerate(weights):
             path = saving.path / _weights_name(k, safe)
             save_file(_once(state), path, metadata={"format": "pt"}) if safe else torch.save(state, path)
 
 
-def _write_own(plugin: Run, saving: Saving) -> None:
+def _write_own(plugin: Run, saving: Saving, extra: State) -> None:
     accelerator = plugin.accelerator
-    state = snapshot.own(accelerator) | {"progress": plugin.progress.state_dict()}
+    state = snapshot.own(accelerator) | {"progress": plugin.progress.state_dict()} | extra
     if saving.keeper or not _one_replica(plugin.handler):
         state |= snapshot.replica(accelerator)
     write_worker(plugin, saving.path, state)
@@ -338,7 +368,11 @@ def load_state(
     agreed(plugin.handler.gather, lambda: saving.recover() if first else None, not_loaded(folder))
     if all(plugin.handler.gather(_is_stock(folder))):
         return _load_stock(plugin, folder, load_model_kwargs)
-    restore(plugin, folder, lambda: _read(plugin, folder), lambda *read: _put(plugin, folder, *read))
+    mean = None
+    if all(plugin.handler.gather(lacks_mean(folder) and not as_many(plugin, read_manifest(folder)))):
+        check_one_save(plugin, folder, read_manifest(folder).get("token"))
+        mean = replicas.read_mean(folder, plugin.handler, accelerator)
+    restore(plugin, folder, lambda: _read(plugin, folder, mean), lambda *read: _put(plugin, folder, *read))
     number = number_of(folder, _NUMBERED)
     if project.automatic_checkpoint_naming and number is not None:
         project.iteration = number + 1
@@ -359,7 +393,7 @@ def _load_stock(plugin: Run, folder: Path, options: dict[str, Any]) -> None:
         handle.unite()  # resets the averaging method's state, which belonged to one worker
 
 
-def _read(plugin: Run, folder: Path) -> State:
+def _read(plugin: Run, folder: Path, mean: list[State] | None) -> State:
     """What this worker needs from the folder, on the CPU."""
     accelerator, manifest = plugin.accelerator, read_manifest(folder)
     check_files(plugin, folder)
@@ -371,9 +405,11 @@ def _read(plugin: Run, folder: Path) -> State:
             raise other_run(what, saved.get(what, "not there"), expected.get(what, "not there"))
     state = read_worker(plugin, folder)
     if "models" not in state:
-        first = load_plain(folder / _WORKER.format(min(workers_in(folder), default=0)), map_location="cpu")
+        first = load_plain(folder / WORKER.format(min(workers_in(folder), default=0)), map_location="cpu")
         state |= {name: first[name] for name in ("models", "optimizers")}
-    if not as_many(plugin, manifest) and not _replicas_fit(plugin, manifest):
+    if mean is not None:
+        state["weights"] = mean
+    elif not as_many(plugin, manifest) and not _replicas_fit(plugin, manifest):
         paths = [folder / _weights_name(k, True) for k in range(len(accelerator._models))]
         state["weights"] = [
             load_file(path)
@@ -391,7 +427,7 @@ def _read(plugin: Run, folder: Path) -> State:
 def _put(plugin: Run, folder: Path, state: State, same: bool) -> None:
     accelerator = plugin.accelerator
     for hook in accelerator._load_model_state_pre_hook.values():
-        hook(list(accelerator._models), str(folder))
+        hook(list(accelerator._models), str(folder / _HOOKS if lacks_mean(folder) else folder))
     if "weights" in state:
         snapshot.restart(accelerator, plugin.handler.handles, state["weights"], state)
     else:

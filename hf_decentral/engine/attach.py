@@ -324,7 +324,8 @@ def _end() -> None:
         handle.transport.hurry(_PATIENCE_SECONDS)
     for handle in handles:
         try:
-            handle.finish()
+            if not any(bucket.held for bucket in handle._under_way.values()):  # as a signal leaves them
+                handle.finish()
             handle.transport.close(handle.step)
         except DecentralizedError as error:
             logger.warning("the last exchange did not arrive: %s", error)

@@ -173,10 +173,18 @@ class Transfer:
         step: number of the round.
         number: that of the bucket.
         behind: whether the method runs behind the computing from its first line.
+        held: send nothing until :meth:`release`, or until somebody waits for the result.
     """
 
     def __init__(
-        self, exchange: Exchange, x: Tensor, transport: Transport, step: int, number: int, behind: bool
+        self,
+        exchange: Exchange,
+        x: Tensor,
+        transport: Transport,
+        step: int,
+        number: int,
+        behind: bool,
+        held: bool = False,
     ) -> None:
         self._exchange = exchange
         self._x = x
@@ -187,11 +195,27 @@ class Transfer:
 
         self._start = start
         begin = partial(transport.behind, like=x) if isinstance(transport, Processes) else transport.behind
-        self._joined = begin(self._drive) if behind else None
-        self._pending = None if behind else start(cast("Send", next(exchange)))
+        self._behind = begin if behind else None
+        self._joined: Callable[..., None] | None = None
+        self._pending: Pending | None = None
+        self.held = True
+        if not held:
+            self.release()
+
+    def release(self) -> None:
+        """Start to send, unless that was done."""
+        if not self.held:
+            return
+        self.held = False
+        with torch.inference_mode(False), torch.no_grad():
+            if self._behind is not None:
+                self._joined = self._behind(self._drive)
+            else:
+                self._pending = self._start(cast("Send", next(self._exchange)))
 
     def finish(self) -> None:
         """Wait until nothing is on the wire."""
+        self.release()
         if self._joined is not None:
             self._joined()
         if self._pending is not None:
@@ -298,10 +322,28 @@ class Bucket:
         """Whether somebody wrote to the parameters since they were sent."""
         return not all(torch.equal(p, view) for p, view in zip(self._params, self._views, strict=True))
 
-    def begin(self, exchange: Exchange, transport: Transport, step: int, number: int, behind: bool) -> None:
+    def begin(
+        self,
+        exchange: Exchange,
+        transport: Transport,
+        step: int,
+        number: int,
+        behind: bool,
+        held: bool = False,
+    ) -> None:
         """Start to send, and return at once; see :class:`Transfer`."""
-        self._transfer = Transfer(exchange, self.x, transport, step, number, behind)
+        self._transfer = Transfer(exchange, self.x, transport, step, number, behind, held)
         self.begun = step
+
+    @property
+    def held(self) -> bool:
+        """Whether a round has begun of which nothing was sent yet."""
+        return self._transfer is not None and self._transfer.held
+
+    def release(self) -> None:
+        """Start to send a round that was held."""
+        if self._transfer is not None:
+            self._transfer.release()
 
     def finish(self) -> None:
         """Wait until nothing is on the wire; the parameters stay as they are."""

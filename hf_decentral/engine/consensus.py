@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import count, zip_longest
@@ -39,6 +39,15 @@ def forget(handle: Any) -> None:
 def alive() -> list[Any]:
     """All handles, oldest first."""
     return sorted(_alive, key=_alive.__getitem__)
+
+
+def release_started(gather: Callable[[Any], list[Any]]) -> None:
+    """Send the held rounds that another worker has started: they would never end. Collective."""
+    buckets = {(_alive[handle], k): b for handle in alive() for k, b in handle._under_way.items()}
+    started = set().union(*gather({key for key, bucket in buckets.items() if not bucket.held}))
+    for key, bucket in buckets.items():
+        if key in started:
+            bucket.release()
 
 
 def distance(buckets: Iterable[Bucket], transport: Transport) -> float:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hf_decentral.engine import consensus
+from hf_decentral.engine import consensus, stopping
 from hf_decentral.engine.bucket import Bucket, Buckets, Name
 from hf_decentral.engine.gradients import Rates, adjust, mark_trained, trainable
 from hf_decentral.engine.handshake import Wire, renewed
@@ -136,10 +136,17 @@ class Gossip:
         Raises:
             PeerLost: a neighbour sent nothing within the deadline.
         """
+        self._release()
         with self._failing():
             for bucket in self._buckets or ():
                 bucket.finish()
             self._schedule.settle()
+
+    def _release(self) -> None:
+        """Send all that a signal held back, before any of it is awaited."""
+        with self._failing():
+            for bucket in self._buckets or ():
+                bucket.release()
 
     @torch.no_grad()
     def combine(self) -> None:
@@ -159,6 +166,7 @@ class Gossip:
     def _land(self) -> None:
         """Apply the exchanges that are due in this step."""
         reshard(self._shared)
+        self._release()
         with self._failing():
             for bucket, state in zip(self._buckets or (), self._memories.states, strict=True):
                 if bucket.begun is not None and self.step >= bucket.begun + self.plan.late_by:
@@ -222,7 +230,11 @@ class Gossip:
         if plan.method.informed:
             state.local.loss, state.local.rate = self.loss, self._rates.of(bucket, number, step)
         exchange = plan.method(bucket.x, round, state)
-        bucket.begin(exchange, self.transport, step, number, plan.method.background)
+        # After a signal this round is probably for the resumed run, which begins it again. Those methods
+        # and topologies that act on its start cannot wait.
+        eager = plan.method.scales or plan.method.informed or self.topology.least
+        held = stopping.is_requested() and not eager
+        bucket.begin(exchange, self.transport, step, number, plan.method.background, held)
         if plan.method.scales:
             bucket.put(bucket.x)
 
@@ -398,6 +410,11 @@ class Gossip:
         if self._alone:
             return []
         return trainable(self.optimizer) if self._buckets is None else self._buckets.params
+
+    @property
+    def _under_way(self) -> dict[int, Bucket]:
+        """The buckets whose round has begun, by their number."""
+        return {k: bucket for k, bucket in enumerate(self._buckets or ()) if bucket.begun is not None}
 
     def owns(self, params: set[int]) -> bool:
         """True where one of these parameters (by ``id``) is exchanged here."""

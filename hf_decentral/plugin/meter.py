@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import nn
 
+from hf_decentral.engine import stopping
 from hf_decentral.engine.bucket import local
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.timing.timers import now
@@ -44,7 +45,7 @@ class Meter:
 
     def stop(self, step: int) -> None:
         """Pause the clock, after waiting for the exchange in flight, which would otherwise go untimed."""
-        for handle in self._plugin.handles:
+        for handle in () if stopping.is_saving() else self._plugin.handles:
             handle.finish()
         self.lap(step)
 

@@ -34,7 +34,7 @@ class SavesOnEachDisk(_Base):
         plugin, folder = self.plugin, str(self.args.output_dir)
         if plugin.processes == 1:
             return
-        writers = find_writers(Path(folder), self.args.process_index, plugin.gather)
+        writers = find_writers(Path(folder), self.args.process_index, plugin.handler.gather)
         supported = not (plugin.handler.is_stock and launch.is_sharded(self.accelerator))
         self._writers = writers if supported else None
         if self.args.process_index == 0 and supported:

@@ -43,7 +43,7 @@ def gather_for(plugin: DecentralizedPlugin, what: str) -> Gather:
     def gather(value: Any) -> list[Any]:
         cause = None
         try:
-            every = plugin.gather((what, value))
+            every = plugin.handler.gather((what, value))
             others = sorted({name for name, _ in every if name != what})
             if not others:
                 return [other for _, other in every]

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import logging
 import signal
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from transformers import Trainer
 from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
-from hf_decentral.checkpoint.folder import JIT_MARKER
+from hf_decentral.checkpoint.folder import JIT_MARKER, read_manifest
 from hf_decentral.checkpoint.preemption import Preemption
+from hf_decentral.checkpoint.replicas import mean_is_remote
+from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.consensus import StepTimer
 
 logger = logging.getLogger(__name__)
@@ -21,11 +25,33 @@ if TYPE_CHECKING:
     _Base = Trainer
 else:
     _Base = object
+_NEED_MEAN = ("should_evaluate", "should_save")
+
+
+@contextmanager
+def leaving_out_model(trainer: Trainer) -> Iterator[None]:
+    """Let ``_save_checkpoint``, also that of a subclass, write all but the model, and push nothing."""
+    names, own = ("save_model", "_save", "_push_from_checkpoint"), vars(trainer)
+    before = {name: own[name] for name in names if name in own}
+    own.update(dict.fromkeys(names, lambda *args, **kwargs: None))
+    try:
+        yield
+    finally:
+        for name in names:
+            del own[name]
+        own.update(before)
 
 
 class Preemptible(_Base):
-    """A Trainer mixin. Not a callback: a callback's stop ends ``train()`` as if the run were finished."""
+    """A Trainer mixin. Not a callback: a callback's stop ends ``train()`` as if the run were finished.
 
+    Under gossip an evaluation or checkpoint that is due at the last step would send the whole model. It is
+    postponed: the resumed run begins with it.
+    """
+
+    plugin: DecentralizedPlugin
+    _stopping = False
+    _postponed: frozenset[str] = frozenset()  # flags of TrainerControl
     _preemption: Preemption | None = None
     _seen_step = _saved_step = -1
 
@@ -36,9 +62,19 @@ class Preemptible(_Base):
         if stock is not None and stock.jit_manager is not None:
             signal.signal(signal.SIGTERM, stock.jit_manager._original_sigterm_handler or signal.SIG_DFL)
 
+    def _stop_on_signals(self) -> None:
+        """Wrap the methods of this instance at which training stops and resumes."""
+        end_step = self._maybe_log_save_evaluate
+        self._maybe_log_save_evaluate = partial(self._end_step, end_step)  # type: ignore[method-assign]
+        self._load_rng_state = partial(self._catch_up, self._load_rng_state, end_step)  # type: ignore[method-assign]
+
     @contextmanager
-    def _saving_on_signal(self) -> Iterator[None]:
+    def _saving_on_signal(
+        self, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
+    ) -> Iterator[None]:
         self._seen_step = self._saved_step = -1
+        self._stopping, self._postponed = False, frozenset()
+        self._train_arguments = trial, ignore_keys_for_eval
         preemption = Preemption([signal.SIGTERM] if self.args.enable_jit_checkpoint else [])
         self._preemption = preemption
         try:
@@ -53,25 +89,59 @@ class Preemptible(_Base):
                 "A further training will save and stop after its first step."
             )
 
-    def _maybe_log_save_evaluate(
-        self, tr_loss: Any, grad_norm: Any, model: Any, trial: Any, *args: Any, **kwargs: Any
-    ) -> None:
-        super()._maybe_log_save_evaluate(tr_loss, grad_norm, model, trial, *args, **kwargs)
+    def _end_step(
+        self, stock: Callable[..., None], tr_loss: Any, grad_norm: Any, model: Any, trial: Any, *args: Any,
+        **kwargs: Any,
+    ) -> None:  # fmt: skip
+        self._postpone_what_needs_mean()
+        stock(tr_loss, grad_norm, model, trial, *args, **kwargs)
         # After an epoch's last step a second call follows, with an evaluation that a resume would skip.
         epoch_ends = self.state.global_step != self._seen_step and float(self.state.epoch or 0).is_integer()
         self._seen_step = self.state.global_step
         if self._preemption is None or epoch_ends or self.control.should_training_stop:
             return
-        if self._preemption.should_stop():
+        if self._stopping or self._preemption.should_stop():
             self._preemption.save_and_exit(lambda: self._save_last(model, trial))
 
+    def _postpone_what_needs_mean(self) -> None:
+        if self._preemption is None or not mean_is_remote(self.plugin.handler):
+            return
+        due = self._postponed | {flag for flag in _NEED_MEAN if getattr(self.control, flag)}
+        if self.control.should_training_stop:  # the run ends anyway
+            self._stopping = False
+        elif due and not self._stopping:
+            self._stopping = self._preemption.should_stop()
+        self._postponed = due if self._stopping else frozenset()
+        for flag in due:
+            setattr(self.control, flag, not self._stopping)
+
+    def _catch_up(self, load: Callable[..., None], end_step: Callable[..., None], checkpoint: Any) -> None:
+        """Load the random state, which is the last part of a resume; then do what a signal postponed."""
+        load(checkpoint)
+        postponed = read_manifest(Path(checkpoint)).get("postponed", ()) if checkpoint else ()
+        if postponed:
+            for flag in _NEED_MEAN:
+                setattr(self.control, flag, flag in postponed)
+            trial, ignore_keys = self._train_arguments
+            end_step(
+                self._tr_loss, None, self.model_wrapped, trial, self.state.epoch, ignore_keys, time.time()
+            )
+
     def _save_last(self, model: Any, trial: Any) -> Path:
-        if self._saved_step != self.state.global_step:
+        # Without the optimizer's state a resume would silently restart the schedule. Gossip has it in the
+        # workers' files.
+        model_only, handler = self.args.save_only_model, self.plugin.handler
+        has_workers = mean_is_remote(handler) and getattr(self.args, "save_workers", True)
+        if self._saved_step != self.state.global_step or (model_only and not has_workers):
             self.control.should_save = True
             for callback in self.callback_handler.callbacks:
                 if isinstance(callback, StepTimer):
                     callback.on_step_end(self.args, self.state, self.control)
-            self._save_checkpoint(model, trial)
+            self.args.save_only_model = False
+            try:
+                self._save_checkpoint(model, trial)
+            finally:
+                self.args.save_only_model = model_only
             self.control = self.callback_handler.on_save(self.args, self.state, self.control)
         self._finish_current_push()
         return self._checkpoint_folder(trial)

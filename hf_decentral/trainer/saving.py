@@ -9,6 +9,11 @@ The folder ``checkpoint-500`` of transformers has these files more:
 
 A folder whose save was interrupted is passed over when training is resumed. Hosts that share no disk each
 write the stock Trainer's files too.
+
+A signal under gossip leaves no consensus (see :mod:`hf_decentral.checkpoint.replicas`) and no optimizer.pt,
+and instead:
+
+    frozen_weights.pt        what the workers' files leave out, except for the base model of an adapter
 """
 
 from __future__ import annotations
@@ -25,15 +30,18 @@ from safetensors.torch import load_file
 from transformers.trainer import FSDP_MODEL_NAME, OPTIMIZER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_utils import sort_checkpoints
 
-from hf_decentral.checkpoint import snapshot
+from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint import state as checkpoint
 from hf_decentral.checkpoint.folder import (
     JIT_MARKER,
+    WORKER,
+    Saving,
     Unfit,
     agreed,
     delete_oldest,
     has_manifest,
     is_complete,
+    lacks_mean,
     last_common,
     needs_manifest,
     not_loaded,
@@ -46,6 +54,7 @@ from hf_decentral.errors import CheckpointError, SettingsError, by_worker
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 logger = logging.getLogger(__name__)
+_FROZEN = "frozen_weights.pt"
 
 
 @contextmanager
@@ -96,6 +105,39 @@ def write_own(
         save_residuals(plugin, folder)
 
 
+def write_replica(
+    plugin: DecentralizedPlugin, writing: Saving, scheduler: Any, apart: Sequence[torch.Tensor]
+) -> None:
+    """Write this process's part of a checkpoint without the mean. Nothing leaves its worker."""
+    models, state = snapshot.models_of(plugin.accelerator), own_state(plugin, scheduler, apart)
+    frozen = [
+        snapshot.whole_state(model, writing.keeper, _outside_base_model(model, names))
+        for model, names in zip(models, state["frozen"], strict=True)
+    ]
+    if writing.keeper:
+        torch.save(frozen, writing.path / _FROZEN)
+    layouts = [replicas.describe_layout(model) for model in models]
+    checkpoint.write_worker(plugin, writing.path, state | {"layouts": layouts})
+
+
+def _outside_base_model(model: Any, names: Sequence[str]) -> set[str]:
+    """Return these weights, without those of an adapter's base model, which the script loads itself."""
+    adapters = set(getattr(model, "peft_config", None) or ())
+    return {name for name in names if not adapters or adapters & set(name.split("."))}
+
+
+def load_without_mean(plugin: DecentralizedPlugin, folder: Path, model: Any, resuming: bool) -> None:
+    """Load the frozen weights, and the mean unless each worker resumes its own replica. Collective."""
+    own = resuming and checkpoint.continues_each(plugin, read_manifest(folder))
+    mean = {} if own else replicas.read_mean(folder, plugin.handler, plugin.accelerator)[0]
+
+    def put() -> None:
+        plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
+        snapshot.load_part(plain, replicas.read_lazily(folder / _FROZEN)[0] | mean)
+
+    agreed(plugin.handler.gather, put, checkpoint.not_fitting(folder))
+
+
 def save_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Write the handler's state of this process, if it has any."""
     if residuals := plugin.handler.state_dict():
@@ -114,12 +156,12 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     def put() -> None:
         plugin.handler.load_state_dict(torch.load(path, map_location="cpu") if fits else ())
 
-    agreed(plugin.gather, put, checkpoint.not_fitting(folder))
+    agreed(plugin.handler.gather, put, checkpoint.not_fitting(folder))
 
 
 def has_replicas(plugin: DecentralizedPlugin, folder: Path) -> bool:
     """Return whether each worker continues from its own replica, rather than from the stock files."""
-    if plugin.handler.replicas_differ:
+    if plugin.handler.replicas_differ or lacks_mean(folder):
         return bool(checkpoint.workers_in(folder))
     return read_manifest(folder).get("topology") == plugin.topology and has_all_shards(plugin, folder)
 
@@ -178,7 +220,7 @@ def choose(plugin: DecentralizedPlugin, output: str, wanted: str | bool) -> str:
         elif (folder / JIT_MARKER).exists():
             raise Unfit(f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one")
 
-    agreed(plugin.gather, look, not_loaded(folder))
+    agreed(plugin.handler.gather, look, not_loaded(folder))
     return str(folder)
 
 
@@ -187,14 +229,17 @@ def resolve(plugin: DecentralizedPlugin, output: str, wanted: Any, stock: bool) 
     auto = wanted == "auto" and not Path(wanted).is_dir()
     if auto or wanted in (True, "True", "true"):  # scripts pass the flag's text
         wanted = _can_resume(plugin, Path(output)) or not auto
-    _check_all_resume(plugin.gather(bool(wanted)))
+    _check_all_resume(plugin.handler.gather(bool(wanted)))
     if not wanted:
         return None
-    if stock and wanted is True:
-        return str(_last(plugin, Path(output)))
-    if not stock or any(plugin.gather(Path(wanted, JIT_MARKER).exists())):
-        return choose(plugin, output, wanted)
-    _check_same_step(plugin, Path(wanted))
+    wanted = _last(plugin, Path(output)) if wanted is True else Path(wanted).expanduser()
+    if any(plugin.handler.gather(lacks_mean(wanted))):
+        choose(plugin, output, str(wanted))
+        checkpoint.check_one_save(plugin, wanted, read_manifest(wanted).get("token"))
+        return str(wanted)
+    if not stock or any(plugin.handler.gather((wanted / JIT_MARKER).exists())):
+        return choose(plugin, output, str(wanted))
+    _check_same_step(plugin, wanted)
     return str(wanted)
 
 
@@ -214,7 +259,7 @@ def _check_same_step(plugin: DecentralizedPlugin, folder: Path) -> None:
         own = f"step {json.loads((folder / TRAINER_STATE_NAME).read_bytes())['global_step']}"
     except (OSError, ValueError, KeyError, TypeError):
         own = f"no {TRAINER_STATE_NAME}"
-    if len(set(steps := plugin.gather(own))) > 1:
+    if len(set(steps := plugin.handler.gather(own))) > 1:
         raise CheckpointError(
             f"the workers found different checkpoints ({by_worker(dict(enumerate(steps)))})",
             "all workers resume from the same step; without a shared disk each host needs its own copy",
@@ -227,7 +272,7 @@ def _can_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
     found = complete(*sorted(output.glob("slot-*")), output)
     step = max(found, default=0)
     own = (step, found[step].parent == output, str(found[step])) if found else (0, True, "")
-    _, ordinary, newest = max(map(tuple, plugin.gather(own)))
+    _, ordinary, newest = max(map(tuple, plugin.handler.gather(own)))
     if not ordinary:
         raise CheckpointError(
             f"the newest checkpoint, {newest!r}, is of a run with a lighthouse",
@@ -239,7 +284,7 @@ def _can_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
 
 def _last(plugin: DecentralizedPlugin, output: Path) -> Path:
     folders = list(checkpoints(output).values())
-    chosen = last_common(folders, plugin.gather)
+    chosen = last_common(folders, plugin.handler.gather)
     if chosen is None:
         raise SettingsError(
             f"No valid checkpoint found in output directory ({output}) for resume_from_checkpoint=True",
@@ -285,6 +330,10 @@ def holds_adam(folder: Path) -> bool:
     """Return whether a checkpoint has the state of torch's Adam or AdamW."""
     path = folder / OPTIMIZER_NAME
     state = torch.load(path, "cpu", weights_only=True, mmap=True) if path.is_file() else {}
+    if lacks_mean(folder):
+        state = replicas.read_lazily(folder / WORKER.format(checkpoint.workers_in(folder)[0]))["optimizers"][
+            0
+        ]
     return any("amsgrad" in group for group in state.get("param_groups", ()))
 
 

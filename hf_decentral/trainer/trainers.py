@@ -17,17 +17,17 @@ import torch
 from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
-from hf_decentral.checkpoint import snapshot
-from hf_decentral.checkpoint.folder import Gather, Saving
+from hf_decentral.checkpoint import replicas, snapshot
+from hf_decentral.checkpoint.folder import Gather, Saving, lacks_mean
 from hf_decentral.checkpoint.state import about
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
-from hf_decentral.trainer import arguments, data, lockstep, saving
+from hf_decentral.trainer import arguments, data, lockstep, losses, saving
 from hf_decentral.trainer.consensus import Consensus, Report
 from hf_decentral.trainer.disks import SavesOnEachDisk
 from hf_decentral.trainer.elastic import ElasticTraining
-from hf_decentral.trainer.preemption import Preemptible
+from hf_decentral.trainer.preemption import Preemptible, leaving_out_model
 from hf_decentral.trainer.residuals import KeptResiduals
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 
@@ -81,6 +81,16 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             launch.warn_once(
                 f"--optim {self.args.optim} is not used: the script passes its own optimizer to the Trainer."
             )
+        # On the instance: axolotl compiles the source of the first two again, and replaces them in the class.
+        # A subclass may replace the others with code that needs a model file.
+        for name, wrapper in (
+            ("evaluation_loop", self._evaluate_rows_once),
+            ("_maybe_log_save_evaluate", self._log_save_evaluate),
+            ("_load_from_checkpoint", self._load_weights),
+            ("_load_best_model", self._load_best_weights),
+        ):
+            setattr(self, name, partial(wrapper, getattr(self, name)))
+        self._stop_on_signals()
         save = partial(self._save_on_each_disk, self._save_checkpoint)
         if not self._is_stock:
             gather = self._gather_for("a decision of a callback")
@@ -178,6 +188,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             silence_unused_parameters_warning()
         prepared = super()._prepare_for_training(*args, **kwargs)
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
+        losses.warn_if_multiplied(self)
         self._residuals.restore(self.plugin.handler, self.model)
         self._report.begin(self.plugin)
         return prepared
@@ -235,15 +246,17 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             cast(Any, self.optimizer).eval()
         yield
 
-    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
-        """As stock; every row counts once."""
+    def _evaluate_rows_once(
+        self, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Run ``evaluation_loop`` so that every row counts once."""
         if not self._is_stock:
             data.same_rows(dataloader, self._gather_for(_ON_CONSENSUS["evaluate"]))
         # Seq2SeqTrainer counts rows twice that fill the last batch: metrics would depend on the workers.
         self.gather_function = partial(
             self.accelerator.gather_for_metrics, use_gather_object=self.args.eval_use_gather_object
         )
-        return super().evaluation_loop(dataloader, *args, **kwargs)
+        return loop(dataloader, *args, **kwargs)
 
     @_unless_stock
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
@@ -259,15 +272,16 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         handler = self.callback_handler
         return handler.together() if isinstance(handler, lockstep.AgreedCallbacks) else nullcontext()
 
-    @_unless_stock
-    def _maybe_log_save_evaluate(self, tr_loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
-        """As stock; what a callback wants meanwhile, all workers do."""
+    def _log_save_evaluate(
+        self, stock: Callable[..., None], tr_loss: torch.Tensor, *args: Any, **kwargs: Any
+    ) -> None:
+        """Run ``_maybe_log_save_evaluate``; what a callback wants meanwhile, all workers do."""
         steps = self.state.global_step - self._globalstep_last_logged
-        if self.control.should_log and steps > 0:
+        if self.control.should_log and steps > 0 and not self._is_stock:
             # Before stock gathers, since this error names the worker that was lost.
             self._report.losses = self._gather_for("a line of the log")(tr_loss.item() / steps)
         with self._together():
-            super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
+            stock(tr_loss, *args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """As stock; what a callback wants meanwhile, all workers do."""
@@ -295,8 +309,9 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             self._troubles.append(error)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        with self._noting():
-            super()._save_optimizer_and_scheduler(output_dir)
+        if not replicas.must_skip_mean(self.plugin.handler):  # else the workers' files are the only copy
+            with self._noting():
+                super()._save_optimizer_and_scheduler(output_dir)
 
     def _save_rng_state(self, output_dir: str) -> None:
         with self._noting():
@@ -317,8 +332,14 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         writing = Saving(folder, self.args.process_index, gather, in_place=True)
         try:
             writing.open()
-            writing.together(lambda: self._write(partial(save, model, trial), folder, apart))
-            writing.commit(about(self.plugin, folder, gather))
+            facts: dict[str, Any] = {}
+            if replicas.must_skip_mean(self.plugin.handler):
+                writing.together(lambda: self._write_replica(partial(save, model, trial), writing, apart))
+                facts = replicas.list_replicas(writing, self.plugin.handler, self.args.process_index)
+                facts["postponed"] = sorted(self._postponed)
+            else:
+                writing.together(lambda: self._write(partial(save, model, trial), folder, apart))
+            writing.commit(about(self.plugin, folder, gather) | facts)
         finally:
             self._troubles, self.args.save_total_limit = None, limit
         if writing.keeper:
@@ -332,6 +353,19 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             saving.write_own(self.plugin, folder, self.lr_scheduler, apart, self._has_several_disks)
             if self.args.save_only_model:
                 self._save_rng_state(str(folder))
+        if self._troubles:
+            raise self._troubles[0]
+
+    def _write_replica(
+        self, save: Callable[[], None], writing: Saving, apart: Sequence[torch.Tensor]
+    ) -> None:
+        """Write this worker's part of a checkpoint without the mean."""
+        with leaving_out_model(self), self._noting():
+            save()
+        saving.write_replica(self.plugin, writing, self.lr_scheduler, apart)
+        config = getattr(self.model, "config", None)
+        if writing.keeper and hasattr(config, "save_pretrained"):
+            cast(Any, config).save_pretrained(writing.path)
         if self._troubles:
             raise self._troubles[0]
 
@@ -349,7 +383,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         if not self._agreed:  # first, since the calls below depend on the settings
             self.plugin.check_agreement()
             self._agreed = True
-        gather = self.plugin.gather if self._is_stock else self._gather_for("train()")
+        gather = self.plugin.handler.gather if self._is_stock else self._gather_for("train()")
         data.begin_alike(self.args, self.train_dataset, gather)
         self._find_disks()
         if self.model_init is not None:
@@ -364,13 +398,30 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             self._common_end = data.CommonEnd(self._gather_for("the next batches of the data"))
             self.model_wrapped = self.model  # an evaluation may have compiled it: it is prepared anew
         try:
-            with self.plugin.naming(), self._saving_on_signal():
+            with self.plugin.naming(), self._saving_on_signal(*args, **kwargs):
                 result = super().train(checkpoint, *args, **kwargs)
             figures = self.plugin.report.finish(log=False)
         finally:
             self.plugin.report.discard()
         getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
         return result
+
+    def _load_weights(
+        self, load: Callable[..., None], resume_from_checkpoint: str, *args: Any, **kwargs: Any
+    ) -> None:
+        """Run ``_load_from_checkpoint``, unless the checkpoint has no model file."""
+        if lacks_mean(Path(resume_from_checkpoint)):
+            saving.load_without_mean(self.plugin, Path(resume_from_checkpoint), self.model, resuming=True)
+        else:
+            load(resume_from_checkpoint, *args, **kwargs)
+
+    def _load_best_weights(self, load: Callable[[], None]) -> None:
+        """Run ``_load_best_model``; a signal may have come after the best evaluation."""
+        folder = Path(str(self.state.best_model_checkpoint))
+        if lacks_mean(folder):
+            saving.load_without_mean(self.plugin, folder, self.model, resuming=False)
+        else:
+            load()
 
     @_unless_stock
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
@@ -393,7 +444,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
                 self._load_optimizer(checkpoint)
 
     def _load_optimizer(self, checkpoint: str) -> None:
-        if self._is_stock:
+        if self._is_stock and not lacks_mean(Path(checkpoint)):
             super()._load_optimizer_and_scheduler(checkpoint)
             return
         if saving.has_replicas(self.plugin, Path(checkpoint)):

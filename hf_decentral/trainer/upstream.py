@@ -17,6 +17,7 @@ OVERRIDDEN = (
     *("_maybe_log_save_evaluate", "_evaluate", "evaluation_loop", "log", "train"),
     *("_save", "_save_checkpoint", "_save_optimizer_and_scheduler", "_save_rng_state"),
     *("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
+    *("save_model", "_push_from_checkpoint", "_load_best_model"),
 )
 
 

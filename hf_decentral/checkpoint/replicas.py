@@ -1,0 +1,171 @@
+"""Checkpoints that hold each worker's replica and no mean, as a signal leaves them under gossip.
+
+Taking the mean would send the whole model, which a slow link cannot do before the launcher kills the run. So
+it is taken when loading, and only by a run that does not continue each replica. Such a folder has no file
+that ``from_pretrained`` reads. Its manifest lists the files of all processes, also those on other disks.
+"""
+
+from __future__ import annotations
+
+from math import prod
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate import Accelerator
+from torch import Tensor, nn
+
+from hf_decentral.averaging.rules import is_own
+from hf_decentral.checkpoint.folder import (
+    REPLICAS,
+    WORKER,
+    Saving,
+    Unfit,
+    agreed,
+    checksum,
+    not_loaded,
+    read_manifest,
+)
+from hf_decentral.checkpoint.snapshot import State
+from hf_decentral.engine import stopping
+from hf_decentral.engine.bucket import local
+from hf_decentral.engine.handler import SyncHandler
+from hf_decentral.engine.sharing import spread
+from hf_decentral.errors import CheckpointError
+from hf_decentral.transport.processes import carried_from
+
+_NOTE = "NO_MODEL_HERE.txt"
+_NOTE_TEXT = """A signal stopped this run. The folder holds each worker's own weights, and not their mean.
+Resume from it to continue; the next checkpoint, or save_model(), writes a model that from_pretrained reads.
+"""
+
+
+def mean_is_remote(handler: SyncHandler) -> bool:
+    """Return whether the mean of all workers takes a transfer of the model."""
+    return bool(handler.handles) and handler.config.workers > 1
+
+
+def must_skip_mean(handler: SyncHandler) -> bool:
+    """Return whether the checkpoint that is being saved has no time for the mean."""
+    return stopping.is_saving() and mean_is_remote(handler)
+
+
+def describe_layout(model: nn.Module) -> State:
+    """Return which tensors are never averaged, and which part of each sharded one this process holds."""
+    tensors = {name: t for name, t in model.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
+    cuts = {
+        name: [
+            (placement.dim, t.device_mesh.get_local_rank(axis), t.device_mesh.size(axis))  # type: ignore[attr-defined]
+            for axis, placement in enumerate(t.placements)
+            if placement.is_shard()
+        ]
+        for name, t in tensors.items()
+        if spread(t)
+    }
+    return {"private": [name for name, t in tensors.items() if is_own(t)], "cuts": cuts}
+
+
+def list_replicas(saving: Saving, handler: SyncHandler, process: int) -> dict[str, Any]:
+    """Return the manifest's entry for the workers' files, once they are written. Collective."""
+    name, sums = WORKER.format(process), []
+
+    def finish() -> None:
+        sums.append(checksum(saving.path / name))
+        if saving.keeper:
+            (saving.path / _NOTE).write_text(_NOTE_TEXT, encoding="utf-8")
+
+    saving.together(finish)
+    return {REPLICAS: dict(handler.gather((name, sums[0])))}
+
+
+def read_mean(folder: Path, handler: SyncHandler, accelerator: Accelerator) -> list[State]:
+    """Return the mean of the saved workers for each model, as whole tensors on the CPU. Collective.
+
+    Each file must be on the disk of some process. Nothing is sent if every process sees them all.
+
+    Raises:
+        CheckpointError: on every worker, if a file is on no disk or is damaged.
+    """
+    manifest = read_manifest(folder)
+    names = list(manifest[REPLICAS])
+    here = [k for k, name in enumerate(names) if (folder / name).is_file()]
+    seen = handler.gather(here)
+    readers = {k: rank for rank, files in reversed(list(enumerate(seen))) for k in files}
+    if missing := [name for k, name in enumerate(names) if k not in readers]:
+        raise CheckpointError(
+            f"{folder} was saved on a signal, without the mean, and no host has {', '.join(missing)}",
+            f"the mean of its {manifest['workers']} workers needs the files of all; nothing was loaded",
+            "copy those files into that folder on any host, or resume with the same workers on the same "
+            "hosts, or name an earlier checkpoint",
+        )
+    everywhere = all(len(files) == len(names) for files in seen)
+    own = [k for k in here if everywhere or readers[k] == accelerator.process_index]
+
+    def add_files() -> list[_Sum]:
+        first = _read(folder, manifest, min(here, default=0))
+        sums = [_Sum(*model, manifest) for model in zip(first["models"], first["layouts"], strict=True)]
+        for k in own:
+            state = first if k == here[0] else _read(folder, manifest, k)
+            for total, values, layout in zip(sums, state["models"], state["layouts"], strict=True):
+                total.add(k, values, layout)
+        return sums
+
+    sums = agreed(handler.gather, add_files, not_loaded(folder))
+    with handler.naming():
+        return [total.divide(None if everywhere else carried_from(accelerator.device)) for total in sums]
+
+
+def _read(folder: Path, manifest: dict[str, Any], process: int) -> State:
+    path = folder / WORKER.format(process)
+    if checksum(path) != manifest[REPLICAS][path.name]:
+        raise Unfit(f"{path.name} is damaged, or comes from another save")
+    return read_lazily(path)
+
+
+def read_lazily(path: Path) -> State:
+    """Return a worker's file; its tensors are read from the disk only when they are used."""
+    import torch.distributed.tensor  # slow, and lets torch.load accept shards
+
+    state: State = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+    return state
+
+
+class _Sum:
+    """The sum of one model over the saved processes, in double precision: equal tensors keep their bits.
+
+    Integers and private parameters are the first worker's, as in a checkpoint that holds the mean.
+    """
+
+    def __init__(self, like: State, layout: State, manifest: dict[str, Any]) -> None:
+        self._like, self._totals, self._terms = like, {}, {}
+        for name, tensor in like.items():
+            if isinstance(tensor, Tensor):
+                exact = not (tensor.is_floating_point() or tensor.is_complex())
+                wide = torch.int64 if exact else torch.complex128 if tensor.is_complex() else torch.float64
+                self._totals[name] = torch.zeros(tensor.shape, dtype=wide)
+                parts = prod(count for _, _, count in layout["cuts"].get(name, ()))
+                first_only = exact or name in layout["private"]
+                self._terms[name] = (parts if first_only else manifest["processes"]), parts
+
+    def add(self, process: int, values: State, layout: State) -> None:
+        for name, total in self._totals.items():
+            if process < self._terms[name][0]:
+                part = local(values[name])
+                for dim, index, count in layout["cuts"].get(name, ()):
+                    size = total.shape[dim]
+                    total = total.narrow(dim, min(size, index * -(-size // count)), part.shape[dim])
+                if part.numel():
+                    total += part.to(total.dtype)
+
+    def divide(self, reduce_on: torch.device | None) -> State:
+        """Return the mean; with a device, of the sums of all processes. Then it is collective."""
+        mean = dict(self._like)
+        for name, (processes, parts) in self._terms.items():
+            total = self._totals.pop(name)
+            if reduce_on is not None:
+                total = total.to(reduce_on)
+                dist.all_reduce(total)
+            total = total / (processes // parts) if processes > parts else total
+            mean[name] = total.to("cpu", self._like[name].dtype)
+        return mean

@@ -1,0 +1,43 @@
+"""Warn where the stock Trainer multiplies a model's loss by the number of processes."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+from transformers import Trainer
+
+from hf_decentral.plugin import launch
+
+
+def warn_if_multiplied(trainer: Any) -> None:
+    """Say that the losses of All-Reduce and of gossip differ by a factor for this model, and how to compare.
+
+    With ``average_tokens_across_devices`` the Trainer expects a sum over the labels, divided by their number
+    on all processes, and so multiplies it by the processes. Many models return a plain mean regardless.
+    """
+    plugin, args = trainer.plugin, trainer.args
+    own_loss = trainer.compute_loss_func or trainer.label_smoother or not trainer.model_accepts_loss_kwargs
+    if own_loss or type(trainer).compute_loss is not Trainer.compute_loss:
+        return
+    gossips = plugin.handler.replicas_differ and plugin.workers > 1
+    if plugin.processes == 1 or args.process_index or not (gossips or args.average_tokens_across_devices):
+        return
+    model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+    model = model.get_base_model() if hasattr(model, "get_base_model") else model
+    if ignores_label_count(model):
+        here = "This run logs the true mean" if gossips else "That holds for this run"
+        launch.warn_once(
+            f"{type(model).__name__} ignores num_items_in_batch, so under All-Reduce transformers multiplies "
+            f"its training loss and gradients by the {plugin.processes} processes. {here}. To compare "
+            "losses, run All-Reduce with --average_tokens_across_devices false."
+        )
+
+
+def ignores_label_count(model: Any) -> bool:
+    """Return whether a model builds one of torch's losses itself, as BERT's heads and T5 do."""
+    try:
+        source = inspect.getsource(type(model).forward)
+    except (OSError, TypeError):
+        return False
+    return "Loss(" in source and "num_items_in_batch" not in source and "loss_function(" not in source
