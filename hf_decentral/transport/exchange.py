@@ -19,9 +19,9 @@ import torch
 from torch import Tensor
 from torch.autograd.profiler import record_function
 
-from hf_decentral.errors import LaunchError, MismatchError
+from hf_decentral.errors import LaunchError
 from hf_decentral.transport.combine import Combiner, decoded_sum
-from hf_decentral.transport.lost import Notes, cause_of
+from hf_decentral.transport.lost import Notes, cause_of, of_the_wire
 from hf_decentral.transport.wire import Send, T
 
 Waits = Sequence[tuple[tuple[int, ...], Any]]
@@ -137,9 +137,9 @@ class Waiter:
         self._present[threading.get_ident()] = began, round, peers
         try:
             yield
-        except MismatchError:  # everybody answered
-            raise
         except RuntimeError as error:
+            if not of_the_wire(error):
+                raise
             waited = time.perf_counter() - began
             cause = f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {cause_of(error)}"
             self._notes.waits(round, peers)

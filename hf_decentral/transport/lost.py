@@ -20,20 +20,28 @@ from itertools import count
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 
-from hf_decentral.errors import DecentralizedError, PeerLost, refer_to
+from hf_decentral.errors import PeerLost, refer_to
 
 _PATIENCE_SECONDS = 3.0  # longer than a living worker takes to renew its note
 _WITNESS, _WAITS, _ENDED = "witness", "waits", "ended"
 # Where in its sources gloo failed, and its guess at the reason: the notes know that better.
 _PLACE, _GUESS = re.compile(r"^\[[^\]]*\] "), re.compile(r"\. This is typically caused by .*$")
+# gloo's errors name their source file, but for a deadline that torch keeps.
+_WIRE = re.compile(
+    r"gloo[/\\](?:transport|common|rendezvous)|gloo \w+ failed|nccl (?:error|communicator)"
+    r"|operation timed out!|connection (?:closed|reset) by peer",
+    re.I,
+)
+_LOCAL = re.compile("ncclInvalid|ncclUnhandledCudaError|out of memory")
 
 
 def of_the_wire(error: Exception) -> bool:
-    """Whether this is an error of torch.distributed, and not one of the code around it."""
-    if isinstance(error, DecentralizedError):
+    """Return whether a connection failed or timed out; any other error is this process's own."""
+    text = str(error)
+    if _LOCAL.search(text):
         return False
-    text = str(error).lower()
-    return isinstance(error, dist.DistError) or "gloo" in text or "nccl" in text
+    # Subclasses are ours or torch.compile's, whose messages quote any code.
+    return isinstance(error, dist.DistError) or (type(error) is RuntimeError and bool(_WIRE.search(text)))
 
 
 def cause_of(error: Exception) -> str:

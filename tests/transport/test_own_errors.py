@@ -1,0 +1,40 @@
+"""Only a failed connection is reported as a lost worker."""
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from hf_decentral.errors import PeerLost
+from hf_decentral.transport import Processes
+from hf_decentral.transport.lost import of_the_wire
+from tests.processes import run
+
+
+def _fail(rank):
+    transport = Processes(20)
+    with pytest.raises(RuntimeError) as unsupported:
+        transport.average_(torch.zeros(2, dtype=torch.float8_e4m3fn))  # gloo cannot sum it
+    with pytest.raises(RuntimeError) as sparse:
+        transport.broadcast_(torch.zeros(2).to_sparse())
+    return [isinstance(raised.value, PeerLost) for raised in (unsupported, sparse)], transport.gather(rank)
+
+
+@pytest.mark.processes
+def test_a_call_that_the_backend_rejects_blames_nobody():
+    assert run(2, _fail) == [([False, False], [0, 1])] * 2
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (RuntimeError("[../third_party/gloo/gloo/transport/tcp/pair.cc:547] Read error"), True),
+        (RuntimeError("Operation timed out!"), True),
+        (dist.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp\nncclRemoteError"), True),
+        (dist.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp\nncclInvalidUsage"), False),
+        (RuntimeError("ProcessGroupGloo::allreduce: unsupported layout"), False),
+        (RuntimeError("Input tensor data type is not supported for NCCL process group"), False),
+        (NotImplementedError("in user code: log('NCCL error')"), False),
+    ],
+)
+def test_which_errors_are_those_of_a_connection(error, expected):
+    assert of_the_wire(error) == expected
