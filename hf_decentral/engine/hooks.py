@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from hf_decentral.engine.gradients import drop, finite, gradients_of, unscale
@@ -25,6 +26,7 @@ STATE_KEY = "hf_decentral"
 """The key under which ``state_dict()`` of a decentralized optimizer holds where its rounds stand."""
 
 _SCALING = "_step_supports_amp_scaling"  # the attribute of an optimizer at which GradScaler looks
+_DISABLING = ("torch._compile", "torch._dynamo.eval_frame")  # the modules of _disable_dynamo's frames
 
 
 class ModelHook:
@@ -33,6 +35,7 @@ class ModelHook:
     def __init__(self, callback: Callable[..., None]) -> None:
         self._callback = callback
 
+    @_disable_dynamo
     def __call__(self, *args: Any) -> None:
         """Run the callback."""
         self._callback(*args)
@@ -44,6 +47,8 @@ class ModelHook:
 
 class Hooks:
     """Takes part in every step of an optimizer; with ``"cta"``, in each forward pass too.
+
+    torch.compile must not trace the hooks: they wait for other processes, and change with every step.
 
     Args:
         gossip: whose words are called.
@@ -90,6 +95,7 @@ class Hooks:
         else:
             setattr(self._optimizer, _SCALING, self._scaled)
 
+    @_disable_dynamo
     def _unscale(self, optimizer: Optimizer, *_: Any) -> None:
         if (found_inf := getattr(optimizer, "found_inf", None)) is not None:
             self._gossip.overflowed = bool(found_inf)
@@ -105,8 +111,9 @@ class Hooks:
             )
         self._gossip.load(state.get(STATE_KEY, {}))
 
+    @_disable_dynamo
     def _before(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        caller = sys._getframe(1)
+        caller = find_step_frame()
         if self._outermost is not None and _runs_inside(caller, self._outermost):
             return  # step() of a class that calls super().step(): one step, one round
         if not optimizer.state and _makes_moments(caller):
@@ -124,8 +131,9 @@ class Hooks:
         with torch.no_grad():
             self._gossip.before_step()
 
+    @_disable_dynamo
     def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if sys._getframe(1) is self._outermost:
+        if find_step_frame() is self._outermost:
             self._outermost = None
             with torch.no_grad():
                 self._gossip.after_step()
@@ -150,6 +158,14 @@ class Hooks:
 def install(gossip: Gossip, model: nn.Module | None, guard: bool | None) -> None:
     """Let a handle take part in every step of its optimizer; see :class:`Hooks`."""
     gossip.bind(model, Hooks(gossip, model, guard).remove)
+
+
+def find_step_frame() -> FrameType:
+    """Return the frame that has called the running step hook."""
+    frame = sys._getframe(2)
+    while frame.f_back is not None and frame.f_globals.get("__name__") in _DISABLING:
+        frame = frame.f_back
+    return frame
 
 
 def _makes_moments(frame: FrameType | None) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -57,6 +58,7 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
         super()._decentralize(optimizer, model, options | phase)
         unite_at(self._begins, optimizer, model)
 
+    @_disable_dynamo
     def _count(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if gossip(optimizer).step > self._begins:
             super()._count(optimizer, args, kwargs)
@@ -94,10 +96,12 @@ def unite_at(step: int, optimizer: Optimizer, model: nn.Module) -> None:
     """Make a decentralized optimizer's weights and state equal on all workers at the end of a step."""
     handle, due = gossip(optimizer), False
 
+    @_disable_dynamo
     def before(*_: Any) -> None:
         nonlocal due
         due = handle.step == step - 1
 
+    @_disable_dynamo
     def after(*_: Any) -> None:
         if due and handle.step == step:  # the count advances only after the outermost of nested steps
             handle.unite(model)

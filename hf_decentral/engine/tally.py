@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -93,9 +94,11 @@ class Tally:
         """
         reader = weakref.WeakMethod(read)
 
+        @_disable_dynamo
         def before(*_: Any) -> None:
             self._stepping = self.remote is not None
 
+        @_disable_dynamo
         def after(optimizer: Optimizer, *_: Any) -> None:
             if self._stepping and (alive := reader()):  # only once if step() calls that of a base class
                 self._stepping, counters = False, alive()

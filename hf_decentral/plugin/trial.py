@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from hf_decentral.engine import Gossip, gossip
@@ -108,9 +109,11 @@ class Trial:
             self.timer.remove()
             self.timer = None
 
+    @_disable_dynamo
     def _before(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._step = self.handle.step
 
+    @_disable_dynamo
     def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         step = self.handle.step
         if not self.on or step == self._step:

@@ -17,6 +17,7 @@ from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
 from torch import nn
+from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -25,8 +26,9 @@ from hf_decentral.checkpoint.snapshot import own_memory, whole_state
 from hf_decentral.engine import Gossip, consensus, gossip
 from hf_decentral.engine.all_reduce import CODES, bucket_mb
 from hf_decentral.engine.gossip_handler import trained_by
-from hf_decentral.engine.gradient_handler import AllReduceHandler
+from hf_decentral.engine.gradient_handler import AllReduceHandler, codes_pay
 from hf_decentral.engine.handler import SyncHandler
+from hf_decentral.engine.hooks import find_step_frame
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.plugin.auto import Auto
 from hf_decentral.plugin.launch import is_sharded
@@ -113,6 +115,7 @@ class Wrapping:
         self._join_new()
         return prepared
 
+    @_disable_dynamo
     def _backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
         self._handler.before_backward(loss, self._accelerator.scaler)
         with self._handler.backward(self._accelerator.sync_gradients):
@@ -183,6 +186,7 @@ class Wrapping:
         Schedulers and step counters branch on it, so it is set only where all workers skip together.
         """
 
+        @_disable_dynamo
         def report(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
             handle = handle_of(optimizer)
             if handle is not None and handle.overflowed and self._handler.in_sync(optimizer):
@@ -261,18 +265,26 @@ class Wrapping:
         )
 
 
+def choose_bucket_mb(handler: SyncHandler, model: nn.Module) -> float | None:
+    """Return DDP's ``bucket_cap_mb`` where the user gave none; None keeps torch's own. Collective."""
+    config, between_hosts = handler.config, isinstance(handler, AllReduceHandler)
+    if handler.is_stock or (not codes_pay(handler.hosts()) if between_hosts else config.averaging == "plain"):
+        return None
+    # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
+    # torch.compile needs 1 MB.
+    floor = 0 if between_hosts and config.averaging in CODES else 1
+    return max(floor, min(config.bucket_mb, bucket_mb(model)))
+
+
 def ddp_kwargs(
     handler: SyncHandler, own: DistributedDataParallelKwargs | None, model: nn.Module
 ) -> DistributedDataParallelKwargs:
     """Return the user's ``own`` DDP arguments, extended to pass the wrapped model to the handler."""
     averaging = handler.config.averaging
-    hosts = handler.hosts() if isinstance(handler, AllReduceHandler) else ()
-    apart = hosts is None or len(set(hosts)) != 1
-    if own is None or (apart and averaging != "plain" and "bucket_cap_mb" not in own.to_kwargs()):
-        # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective.
-        quantized = apart and averaging in CODES and isinstance(handler, AllReduceHandler)
-        size = min(handler.config.bucket_mb, max(bucket_mb(model), 0 if quantized else 1))
-        own = replace(own or DistributedDataParallelKwargs(), bucket_cap_mb=size)
+    size = choose_bucket_mb(handler, model)
+    own = own or DistributedDataParallelKwargs()
+    if size is not None and "bucket_cap_mb" not in own.to_kwargs():
+        own = replace(own, bucket_cap_mb=size)
     if own.comm_hook != DDPCommunicationHookType.NO:
         raise SettingsError(
             f"averaging={averaging!r} was given to an Accelerator with comm_hook={own.comm_hook.value}",
@@ -303,9 +315,10 @@ def _watching() -> weakref.WeakKeyDictionary[Wrapping, None]:
     """
     wrappings: weakref.WeakKeyDictionary[Wrapping, None] = weakref.WeakKeyDictionary()
 
+    @_disable_dynamo
     def look(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         for wrapping in list(wrappings):
-            if handle_of(optimizer) is None and not _nested(sys._getframe(1)):
+            if handle_of(optimizer) is None and not _nested(find_step_frame()):
                 wrapping._before_first_step(optimizer)
 
     register_optimizer_step_pre_hook(look)

@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.disks import find_writers
 from hf_decentral.elastic.handler import loop_without_steps
-from hf_decentral.engine.all_reduce import bucket_mb, comm_hook
+from hf_decentral.engine.all_reduce import comm_hook
 from hf_decentral.engine.gossip_handler import trained_by
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, check_same, gather_world
@@ -26,6 +27,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.plugin import launch, settings
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.run_flags import Flags
+from hf_decentral.plugin.wrapping import choose_bucket_mb
 from hf_decentral.run.methods import Method, wrap
 
 # These wrap models for a plugin or a benchmark, which choose the hook themselves.
@@ -77,10 +79,8 @@ class PlainDDP:
         call = inspect.signature(original).bind(model, *args, **kwargs)
         handler, report = self._run = self._run or self._begin()
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
-        if not handler.is_stock and not sized:
-            # Small buckets overlap with backward; torch.compile needs at least 1 MB.
-            size = min(handler.config.bucket_mb, bucket_mb(call.arguments["module"]))
-            call.arguments["bucket_cap_mb"] = max(size, 1)
+        if not sized:
+            call.arguments["bucket_cap_mb"] = choose_bucket_mb(handler, call.arguments["module"])
         original(*call.args, **call.kwargs)
         report.start(model, model.device)
         if not handler.is_stock:
@@ -123,6 +123,7 @@ class PlainDDP:
         else:
             slot.reduce = partial(hook, state)
 
+    @_disable_dynamo
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if self._run is None:
             return

@@ -9,6 +9,7 @@ from tests.scripts.launches import environment, torchrun
 
 SCRIPT = """
 import copy, os
+from unittest import mock
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
@@ -29,13 +30,24 @@ def train(prepare, steps):
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-    return {"weight": copy.deepcopy(model).module[0].weight, "loss": loss.item()}
+    size = model._get_ddp_logging_data()["bucket_cap_bytes"] / 2**20
+    return {"weight": copy.deepcopy(model).module[0].weight, "loss": loss.item(), "bucket_mb": size}
+
+def refusal(**variables):
+    with mock.patch.dict(os.environ, variables):
+        try:
+            DDP(torch.nn.Linear(1, 1))
+        except Exception as error:
+            return type(error).__name__, str(error)
 
 def attach(model):
     coded = getattr(__import__("hf_decentral"), "Coded" + "AllReduce")("int4")
     coded.attach(model)
 
 results = {
+    "lighthouse": refusal(DECENTRAL_LIGHTHOUSE="127.0.0.1:29510", DECENTRAL_SLOT="0", DECENTRAL_SLOTS="2"),
+    "other averaging": refusal(DECENTRAL_AVERAGING=["int4", "int2"][rank]),
+    "other hosts": refusal(DECENTRAL_HOSTS=["1,1", "1"][rank]),
     "unmodified": train(lambda model: None, 40),
     "by hand": train(attach, 40),
     "own hook": train(lambda model: model.register_comm_hook(None, allreduce_hook), 40),
@@ -60,6 +72,14 @@ def test_gradients_are_quantized_unless_the_script_has_its_own_hook(tmp_path):
     assert torch.equal(ours["weight"], first["by hand"]["weight"])
     assert 0 < (ours["weight"] - exact["weight"]).abs().max() < 0.01
     assert ours["loss"] < 0.1  # from about 1
+    assert ours["bucket_mb"] == 0.25  # as under Accelerate
+    for worker in (first, second):
+        for case, kind, value in (
+            ("lighthouse", "LaunchError", "lighthouse"),
+            ("other averaging", "MismatchError", "int2"),
+            ("other hosts", "MismatchError", "(0, 0)"),
+        ):
+            assert worker[case][0] == kind and value in worker[case][1], worker[case]
     assert ended.stderr.count("its own communication hook") == 1 and "was not used" not in ended.stderr
     assert "do not share" not in ended.stderr and "do not train together" not in ended.stderr
 
