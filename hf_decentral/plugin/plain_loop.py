@@ -14,6 +14,7 @@ from typing import Any
 import torch.distributed as dist
 from accelerate import Accelerator
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.checkpoint.disks import announce_disks, find_writers
@@ -21,9 +22,10 @@ from hf_decentral.checkpoint.folder import numbered
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, check_same
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.rendezvous import Rendezvous, call_site
 from hf_decentral.plugin.report import RunReport, log_to_trackers
 from hf_decentral.plugin.settings import Settings
-from hf_decentral.plugin.unmodified import GRACE_SECONDS, Rendezvous, call_site
+from hf_decentral.plugin.unmodified import GRACE_SECONDS
 
 Method = Callable[..., Any]
 _serial = count()
@@ -45,6 +47,7 @@ class PlainLoop:
         if processes > 1 and self._whole:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
             self._rendezvous = Rendezvous(f"plain loop {next(_serial)}", grace)
+            self._rendezvous.watch(accelerator, self._handler)
             accelerator.register_load_state_pre_hook(self._check_folder)
             names.append("save_state")
         for name in names:
@@ -66,6 +69,7 @@ class PlainLoop:
                 handler.prepare_optimizer(held.optimizer, handler.models)
         return prepared
 
+    @_disable_dynamo
     def _backward(self, backward: Method, loss: Tensor, **kwargs: Any) -> None:
         self._handler.before_backward(loss, self._accelerator.scaler)
         backward(loss, **kwargs)
@@ -91,7 +95,7 @@ class PlainLoop:
             return save(output_dir, *args, **kwargs)
         if not self._all_arrive("save"):
             launch.warn_once(
-                "Not all workers joined save_state() in time, so it saves as stock Accelerate does. Without "
+                "Not all workers joined save_state(), so it saves as stock Accelerate does. Without "
                 "a shared disk the other hosts cannot resume from that: call it on all workers, after "
                 "accelerator.wait_for_everyone()."
             )

@@ -8,10 +8,8 @@ are put on the model, which the script may copy, pickle or compile.
 from __future__ import annotations
 
 import sys
-import time
-import traceback
-from collections import Counter
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -24,40 +22,14 @@ from torch import nn
 
 from hf_decentral.checkpoint.folder import MANIFEST
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.followers import Followers
+from hf_decentral.plugin.passes import Pass
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.plugin.rendezvous import Rendezvous, call_site
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
-
-
-class Rendezvous:
-    """Find out whether all processes make a call, or only some (``if accelerator.is_main_process:``).
-
-    The first verdict is written to the process group's store, so a late process acts as the others did.
-    """
-
-    def __init__(self, name: str, seconds: float) -> None:
-        self._store = dist.distributed_c10d._get_default_store()
-        self._name = name
-        self._seconds = seconds
-        self._calls: Counter[str] = Counter()
-        self._previous: dict[str, str] = {}
-
-    def all_arrive(self, site: str, step: int) -> bool:
-        """Return whether every process reaches this call site at this step within the grace period."""
-        call = f"hf_decentral/{self._name}/{site}/{step}"
-        self._calls[call] += 1
-        key, previous = f"{call}/{self._calls[call]}", self._previous.get(site)
-        self._previous[site] = key
-        # Wait only once at a site that some processes never reach.
-        deadline = time.monotonic() + (self._seconds if previous is None or self._complete(previous) else 0)
-        self._store.add(key, 1)
-        while not self._complete(key) and time.monotonic() < deadline:
-            time.sleep(0.01)
-        return self._store.compare_set(f"{key}/verdict", "", str(self._complete(key))) == b"True"
-
-    def _complete(self, key: str) -> bool:
-        return self._store.add(key, 0) == dist.get_world_size()
+_Ref = weakref.ref["UnmodifiedLoopPlugin"]
 
 
 class UnmodifiedLoopPlugin(DecentralizedPlugin):
@@ -65,16 +37,18 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
 
     _attached = 0
     _rendezvous: Rendezvous | None = None
-    _open_loaders = 0
     _quiet_reads = False
     # Optimizer steps at which the replicas were last equal, last saved as their mean, and put in eval mode.
     _equal_at: int | None = 0
     _saved_at: int | None = None
     _eval_at: int | None = None
+    _superseded_at: int | None = None
 
     def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
         """Attach as usual, and allow the saving methods to be called by only some processes."""
         super().attach(accelerator)
+        self._passes: list[Pass] = []
+        self._followers = Followers()
         accelerator.load_state = partial(self._load_state, accelerator.load_state)
         accelerator.free_memory = partial(self._free_memory, accelerator.free_memory)
         if self.workers == 1:
@@ -83,6 +57,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             UnmodifiedLoopPlugin._attached += 1
             grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
             self._rendezvous = Rendezvous(f"loop {self._attached}", grace)
+            self._rendezvous.watch(accelerator, self.handler)
             accelerator.save_state = partial(self._save_state, accelerator.save_state)
             # save_model calls this one.
             accelerator.get_state_dict = partial(self._get_state_dict, accelerator.get_state_dict)
@@ -111,24 +86,74 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
     def unite(self) -> None:
         """Average the replicas, and record that they are equal. Collective."""
         self._check_evaluation()
+        if self._rendezvous is not None:
+            self._rendezvous.note_collective()
         super().unite()
+        self._average_followers()
         self._equal_at, self._eval_at = self._step, None
 
-    def iterate(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Yield a prepared loader's batches; average before an evaluation pass and after a training epoch."""
-        if self._diverged and self._evaluating():
-            if self._all_arrive("evaluation"):
-                self.unite()
-            else:
-                self._warn("An evaluation that not all workers joined used")
-        first_step = self._step
-        self._open_loaders += 1
+    def _models_with_followers(self) -> list[nn.Module]:
+        whole = self.workers > 1 and self.axis is None
+        return list(filter(self.trains, self.accelerator._models)) if whole else []
+
+    def note_step(self) -> None:
+        """Search for copies of the weights at a model's first step, before the script has updated them."""
+        for model in self.handler.models if self.handler.replicas_differ else ():
+            if not self._followers.knows(model) and self._step and model in self._models_with_followers():
+                with self._reading_quietly():
+                    self._followers.search(model, self.accelerator._models)
+
+    def _average_followers(self) -> None:
+        for model in self._models_with_followers():
+            with self._reading_quietly():
+                averaged = self._followers.average(model, self.accelerator._models, self.handles[0].transport)
+            if not averaged:
+                launch.warn_once(
+                    "The script's copy of the weights, such as an EMA, follows one worker's replica, not the "
+                    "mean of all workers. Keep one such copy and update it on every worker, or pass the "
+                    "copies as models to accelerator.prepare()."
+                )
+
+    def supersede(self) -> None:
+        """Record that the script has gone on to another Accelerator; it may still train with this one."""
+        self._superseded_at = self._step
+
+    def iterate(self, batches: Iterator[Any], others: Iterable[_Ref] = ()) -> Iterator[Any]:
+        """Yield a prepared loader's batches; average before an evaluation pass and after a training epoch.
+
+        Args:
+            others: the plugins of the script's other Accelerators, whose models may train on these batches.
+        """
+        own = Pass.read_by(sys._getframe(1))
+        refs = weakref.ref(self), *others  # an epoch must not keep the earlier models of a sweep alive
+        begun = list(self._begin_passes(own, refs))
         try:
             yield from batches
+            # All workers step together, so all get here.
+            for ref, first_step in begun:
+                if (plugin := ref()) is not None:
+                    plugin._end_pass(own, first_step)
         finally:
-            self._open_loaders -= 1
-        # All workers step together, so all get here. An inner loader may end in the middle of a step.
-        if self._step != first_step and self._diverged and not self._open_loaders:
+            for plugin in filter(None, (ref() for ref, _ in begun)):
+                plugin._passes.remove(own)
+
+    def _begin_passes(self, new: Pass, refs: Iterable[_Ref]) -> Iterator[tuple[_Ref, int]]:
+        """Average the plugins that are about to be evaluated, and yield the live ones with their steps."""
+        for ref in refs:
+            if (plugin := ref()) is None:
+                continue
+            # Some workers may have collected a plugin that is no longer in use, and others not.
+            in_use = plugin is self or plugin._step != plugin._superseded_at
+            if in_use and plugin._diverged and plugin._evaluating():
+                if plugin._all_arrive("evaluation"):
+                    plugin.unite()
+                else:
+                    plugin._warn("An evaluation that not all workers joined used")
+            plugin._passes.append(new)
+            yield ref, plugin._step
+
+    def _end_pass(self, ended: Pass, first_step: int) -> None:
+        if self._step != first_step and self._diverged and ended.ends_epoch(self._passes):
             self.unite()
 
     def _evaluating(self) -> bool:
@@ -187,11 +212,13 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
     def _save_state(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._all_arrive("state"):
             self._saved_at = self._step
+            self._average_followers()
             return save(*args, **kwargs)
-        launch.warn_once(
-            "Not all workers joined save_state(), so the checkpoint holds one worker's weights and optimizer "
-            "state, on that worker's disk only. Call it on all workers to resume exactly."
-        )
+        if not all(map(self.handler.in_sync, self.handler.optimizers)):
+            launch.warn_once(
+                "Not all workers joined save_state(), so the checkpoint holds one worker's weights and "
+                "optimizer state, on that worker's disk only. Call it on all workers to resume exactly."
+            )
         return self._save_stock_state(*args, **kwargs)
 
     def _save_stock_state(self, *args: Any, **kwargs: Any) -> Any:
@@ -207,9 +234,5 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
 
     def _load_state(self, load: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         load(input_dir, *args, **kwargs)
+        self._followers.forget()
         self._equal_at, self._saved_at, self._eval_at = None, self._step, None
-
-
-def call_site() -> str:
-    """Identify the current call by the line numbers on the stack; file paths may differ between hosts."""
-    return ".".join(str(line) for _, line in traceback.walk_stack(sys._getframe()))

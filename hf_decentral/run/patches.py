@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import threading
 import weakref
 from collections.abc import Iterator, MutableMapping
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from accelerate import Accelerator, PartialState
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
+from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -50,6 +53,8 @@ class Patches:
         self._latest: UnmodifiedLoopPlugin | None = None
         self._checked = False
         self._has_training_args = False
+        self._trained_in: int | None = None  # a process id
+        self._child_finished = mmap.mmap(-1, 1)  # a flag that forks share
         settings.named()  # a bad launch file fails before the script loads its data
         wrap(DecentralizedArguments, "__post_init__", self._init_training_args)
         wrap(PartialState, "__init__", _init_state)
@@ -57,16 +62,25 @@ class Patches:
             wrap(Accelerator, name, self._prepare)
         for loader in (DataLoaderShard, DataLoaderDispatcher):
             wrap(loader, "__iter__", self._iterate)
+        wrap(BaseProcess, "run", self._run_child)
         self._ddp = PlainDDP(flags)
         self._hub_variables = _hub_variables()
-        register_optimizer_step_post_hook(lambda *_: self._after_step())
+        register_optimizer_step_post_hook(self._after_step)
 
     def finish(self) -> None:
         """Print the report; warn about settings that had no effect, and weights that were never averaged."""
         finish_reports()
-        self._check_used()
-        if self._latest is not None:
-            self._latest.check_end()
+        if not self._child_finished[0]:
+            self._check_used()
+        for plugin in self._live_plugins():
+            plugin.check_end()
+
+    def _run_child(self, original: Method, process: BaseProcess) -> None:
+        """Finish in a forked worker, as of ``notebook_launcher``: it never reaches the end of the script."""
+        original(process)
+        if self._trained_in == os.getpid():  # not in a DataLoader's worker
+            self.finish()
+            self._child_finished[0] = True
 
     def _live_plugins(self) -> list[UnmodifiedLoopPlugin]:
         return [plugin for ref in self._plugins if (plugin := ref()) is not None]
@@ -82,7 +96,7 @@ class Patches:
         trains = any(isinstance(item, nn.Module | Optimizer) for item in (*args, *kwargs.values()))
         if trains and accelerator not in self._seen:
             self._seen.add(accelerator)
-            self._checked = True
+            self._checked, self._trained_in = True, os.getpid()
             self._check_variables()
             if hasattr(accelerator, _PLUGIN):
                 self._check_optim(self._flags.applied)
@@ -129,6 +143,8 @@ class Patches:
             wrap(nn.Module, "eval", self._eval)
             for name in ("state_dict", "__getstate__"):
                 wrap(nn.Module, name, self._read)
+        for earlier in self._live_plugins():
+            earlier.supersede()
         self._plugins.append(weakref.ref(plugin))  # a sweep must be able to free its earlier models
         self._latest = plugin
         return True
@@ -140,7 +156,8 @@ class Patches:
             return batches
         # skip_first_batches() returns a loader that no Accelerator lists.
         owners = (p for p in self._live_plugins() if any(loader is own for own in p.accelerator._dataloaders))
-        return next(owners, self._latest).iterate(batches)
+        owner = next(owners, self._latest)
+        return owner.iterate(batches, [ref for ref in self._plugins if ref() is not owner])
 
     def _eval(self, original: Method, model: nn.Module) -> Any:
         for plugin in self._live_plugins():
@@ -167,7 +184,11 @@ class Patches:
                 "ignore that. Set it in the shell, or before the script's first import of a library."
             )
 
-    def _after_step(self) -> None:
+    @_disable_dynamo
+    def _after_step(self, *_: Any) -> None:
+        self._trained_in = os.getpid()
+        for plugin in self._live_plugins():
+            plugin.note_step()
         if self._checked:
             return
         self._check_used()

@@ -1,0 +1,116 @@
+"""Average the copies of the weights that a script updates by itself, such as an EMA.
+
+Under DDP such a copy is equal on all workers. Under gossip it follows one replica, and since a moving average
+is linear, the mean of the copies is the moving average of the mean. Scripts do not register their copies, so
+they are found among the live objects, by their shapes and values.
+"""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from hf_decentral.engine import consensus
+from hf_decentral.transport import Transport
+
+Copy = list[tuple[Tensor, Tensor]]  # each tensor of a copy, with that of the model
+_MAX_DISTANCE = 0.5  # relative; two independent initializations are 1.4 apart
+
+
+class Followers:
+    """The copies that models had at their first step. It keeps neither models nor copies alive."""
+
+    def __init__(self) -> None:
+        # For each model: the checksums of its copies when they were last equal, by their container's id.
+        self._known: weakref.WeakKeyDictionary[nn.Module, dict[int, list[int]]] = weakref.WeakKeyDictionary()
+
+    def knows(self, model: nn.Module) -> bool:
+        """Return whether the copies of this model were searched for."""
+        return model in self._known
+
+    def search(self, model: nn.Module, prepared: Sequence[nn.Module]) -> None:
+        """Record the copies of a model that are close to it and belong to no prepared model."""
+        gc.collect()
+        copies = _find_copies(model, prepared)
+        self._known[model] = {key: _checksums(copy) for key, copy in copies if _is_close(copy)}
+
+    def forget(self) -> None:
+        """Search again at the next step, since loading a checkpoint may have changed every copy."""
+        self._known.clear()
+
+    def average(self, model: nn.Module, prepared: Sequence[nn.Module], transport: Transport) -> bool:
+        """Average the copy of a model that has changed; return False if that is impossible. Collective."""
+        known, changed = self._known.get(model, {}), {}
+        copies = dict(_find_copies(model, prepared)) if known else {}
+        gone = known.keys() - copies.keys()  # the script may build a new list or dictionary in every update
+        for key, copy in copies.items():
+            if _checksums(copy) != known[key] if key in known else gone and _is_close(copy):
+                changed[copy[0][0].data_ptr()] = key, copy  # two containers may hold the same tensors
+        lengths = transport.gather([len(copy) for _, copy in changed.values()])
+        # A copy that only some workers update must not be mixed with stale ones, and several copies have no
+        # order on which the workers agree.
+        if len(changed) > 1 or any(other != lengths[0] for other in lengths):
+            return False
+        for key in gone:
+            del known[key]
+        for key, copy in changed.values():
+            for tensor, weight in copy:
+                mean = tensor.detach().to(weight.device, copy=True)
+                consensus.average_(mean, transport)
+                tensor.data.copy_(mean)
+            known[key] = _checksums(copy)
+        return True
+
+
+def _find_copies(model: nn.Module, prepared: Sequence[nn.Module]) -> Iterator[tuple[int, Copy]]:
+    """Yield the modules, lists and dictionaries that are shaped like a model's parameters or state."""
+    model = getattr(model, "_orig_mod", model)  # of torch.compile
+    model = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
+    taken = {p.data_ptr() for own in prepared for p in own.parameters() if _is_plain(p)}
+    parameters = list(model.parameters())
+    trained = [p for p in parameters if p.requires_grad]
+    state = list(model.state_dict(keep_vars=True).values())
+    layouts = [layout for layout in (parameters, trained, state) if all(map(_is_plain, layout))]
+    lengths, kinds = {len(layout) for layout in layouts}, (list, dict, OrderedDict)
+    for item in gc.get_objects():
+        if type(item) is type(model) and "_modules" in vars(item):
+            tensors: list[Any] = list(item.parameters())
+        elif type(item) in kinds and len(item) in lengths:
+            tensors = list(item.values() if isinstance(item, dict) else item)
+        else:
+            continue
+        copy = _pair_up(tensors, layouts) if all(map(_is_plain, tensors)) else []
+        if copy and not any(tensor.data_ptr() in taken for tensor, _ in copy):
+            yield id(item), copy
+
+
+def _pair_up(tensors: list[Tensor], layouts: list[list[Any]]) -> Copy:
+    for layout in layouts:
+        if [t.shape for t in tensors] == [t.shape for t in layout]:
+            pairs = zip(tensors, layout, strict=True)
+            return [(t, own) for t, own in pairs if own.requires_grad and t.is_floating_point()]
+    return []
+
+
+def _is_plain(item: Any) -> bool:
+    """Return whether this is a dense tensor with its own memory; gossip's buffers are views."""
+    if type(item) not in (Tensor, nn.Parameter) or is_lazy(item):
+        return False
+    return item.layout == torch.strided and not (item.is_meta or item.is_nested) and item._base is None
+
+
+@torch.no_grad()
+def _is_close(copy: Copy) -> bool:
+    distance = sum(float((tensor.to(own) - own).float().norm()) ** 2 for tensor, own in copy)
+    return distance <= _MAX_DISTANCE**2 * sum(float(own.float().norm()) ** 2 for _, own in copy)
+
+
+def _checksums(copy: Copy) -> list[int]:
+    return consensus.checksums([tensor for tensor, _ in copy])

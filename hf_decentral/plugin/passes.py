@@ -1,0 +1,43 @@
+"""Tell whether the end of a loader is the end of an epoch, when a script reads several loaders at once."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import Sequence
+from dataclasses import dataclass
+from types import FrameType
+
+
+@dataclass(eq=False)
+class Pass:
+    """One pass over a loader.
+
+    Attributes:
+        loop: the ``for`` statement that reads it, which the loaders of a ``zip`` share. None if the script
+            calls ``next()``, as it may in the middle of a step.
+    """
+
+    loop: tuple[int, int] | None
+
+    @classmethod
+    def read_by(cls, reader: FrameType) -> Pass:
+        """Return the pass whose first batch this frame is asking for."""
+        frame = reader
+        while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:  # such as tqdm's
+            frame = frame.f_back
+        in_loop = frame.f_code.co_code[_find_instruction(frame)] == dis.opmap["FOR_ITER"]
+        return cls((id(reader), reader.f_lasti) if in_loop else None)
+
+    def ends_epoch(self, passes: Sequence[Pass]) -> bool:
+        """Return whether its end ends an epoch, given all unfinished passes, oldest first."""
+        if self.loop is None:
+            return len(passes) == 1
+        return all(outer.loop in (None, self.loop) for outer in passes[: passes.index(self)])
+
+
+def _find_instruction(frame: FrameType) -> int:
+    offset = frame.f_lasti
+    while frame.f_code.co_code[offset] == dis.EXTENDED_ARG:  # the jump over a long loop body
+        offset += 2
+    return offset

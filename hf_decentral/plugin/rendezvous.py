@@ -1,0 +1,115 @@
+"""Find out whether all processes make a call, or only some (``if accelerator.is_main_process:``)."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+import traceback
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+from accelerate import Accelerator
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+
+from hf_decentral.engine.gradient_handler import AllReduceHandler
+from hf_decentral.engine.handler import SyncHandler
+
+_COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")
+
+
+class Rendezvous:
+    """Waits until all processes have arrived, the last one has gone past the call, or time is up.
+
+    The first verdict is written to the process group's store, so a late process acts as the others did.
+    """
+
+    def __init__(self, name: str, seconds: float) -> None:
+        self._store = dist.distributed_c10d._get_default_store()
+        self._name = f"hf_decentral/{name}"
+        self._seconds = seconds
+        self._calls: Counter[str] = Counter()
+        self._previous: dict[str, str] = {}
+        self._processes, self._is_last = dist.get_world_size(), dist.get_rank() == dist.get_world_size() - 1
+        # The collectives so far; then twice the steps since the last, plus one if a training pass has begun.
+        self._position = [0, 0]
+        self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+
+    def watch(self, accelerator: Accelerator, handler: SyncHandler) -> None:
+        """Track the script's progress, at the points where a process may block on one that is saving."""
+        for name in _COLLECTIVES:
+            setattr(accelerator, name, partial(self._run_collective, getattr(accelerator, name)))
+        accelerator.backward = partial(self._run_backward, accelerator, accelerator.backward)
+        join = accelerator.join_uneven_inputs
+        accelerator.join_uneven_inputs = lambda *args, **kwargs: self._joining(join(*args, **kwargs))
+        if isinstance(handler, AllReduceHandler):
+            handler.on_forward = self._begin_pass
+
+    def _run_collective(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.note_collective()
+        return method(*args, **kwargs)
+
+    @contextmanager
+    def _joining(self, join: AbstractContextManager[None]) -> Iterator[None]:
+        with join:
+            yield
+        self.note_collective()  # the workers took different numbers of steps
+
+    @_disable_dynamo
+    def _run_backward(self, owner: Accelerator, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        for prepared in owner._optimizers:
+            if prepared.optimizer not in self._optimizers:
+                self._optimizers.add(prepared.optimizer)
+                prepared.optimizer.register_step_post_hook(self._note_step)
+        self._begin_pass()
+        return method(*args, **kwargs)
+
+    @_disable_dynamo
+    def note_collective(self) -> None:
+        """Count a call that all processes make."""
+        self._move_to([self._position[0] + 1, 0])
+
+    @_disable_dynamo
+    def _note_step(self, *_: Any) -> None:
+        self._move_to([self._position[0], (self._position[1] | 1) + 1])
+
+    def _begin_pass(self) -> None:
+        self._move_to([self._position[0], self._position[1] | 1])  # workers may differ in their passes
+
+    def _move_to(self, position: list[int]) -> None:
+        # One process that went past a call settles it, so only one writes; the store sends no reply.
+        if self._is_last and position != self._position:
+            with suppress(RuntimeError):  # training does not need the store
+                self._store.set(f"{self._name}/position", json.dumps(position))
+        self._position = position
+
+    def all_arrive(self, site: str, step: int) -> bool:
+        """Return whether every process reaches this call site at this step within the grace period."""
+        call = f"{self._name}/{site}/{step}"
+        self._calls[call] += 1
+        key, previous = f"{call}/{self._calls[call]}", self._previous.get(site)
+        self._previous[site] = key
+        # Wait only once at a site that some processes never reach.
+        deadline = time.monotonic() + (self._seconds if previous is None or self._complete(previous) else 0)
+        self._store.add(key, 1)
+        while not self._complete(key) and not self._is_overtaken() and time.monotonic() < deadline:
+            time.sleep(0.01)
+        return self._store.compare_set(f"{key}/verdict", "", str(self._complete(key))) == b"True"
+
+    def _complete(self, key: str) -> bool:
+        return self._store.add(key, 0) == self._processes
+
+    def _is_overtaken(self) -> bool:
+        key = f"{self._name}/position"
+        return self._store.check([key]) and json.loads(self._store.get(key)) > self._position
+
+
+def call_site() -> str:
+    """Identify the current call by the line numbers on the stack; file paths may differ between hosts."""
+    return ".".join(str(line) for _, line in traceback.walk_stack(sys._getframe()))
