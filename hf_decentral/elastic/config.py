@@ -20,7 +20,7 @@ class ElasticConfig:
         slot: this host's share of the data, from 0.
         slots: the number of hosts when none is missing.
         comm_timeout: seconds after which a silent host is dropped.
-        join_timeout: seconds to wait for a majority and to transfer the training state.
+        join_timeout: seconds to wait for a majority, or for a host that compiles.
     """
 
     lighthouse: str

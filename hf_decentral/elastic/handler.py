@@ -11,10 +11,12 @@ from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from hf_decentral.averaging.rules import is_own
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import Tag, mean_steps
@@ -30,7 +32,7 @@ from hf_decentral.transport.link_test import ring_share
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "5"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "6"  # raise it when messages between hosts change, the quantized ones included
 
 
 class ElasticHandler(SyncHandler):
@@ -78,15 +80,13 @@ class ElasticHandler(SyncHandler):
             saved: the step of results on this host's disk; a run at an earlier step is refused.
         """
         state = self._state = self._state or self._open(objects, run)
-        step, self.started_run = self._lead(lambda: self._membership.join(step, saved))
-        for _ in range(self._host.lead(lambda: len(state.received))):
-            if self._host.leads:
-                self._host.share(state.received.pop(0))
-            else:
-                state.load(self._host.share(b""))
-        state.received.clear()
         for optimizer in self.optimizers:
             optimizer.zero_grad()
+        self.joined = False
+        with state.joining():
+            step, self.started_run = self._lead(lambda: self._membership.join(step, saved))
+            if self._host.lead(lambda: state.received):
+                self._host.share(state)
         for held in objects.values():
             if isinstance(held, GradScaler) and held.is_enabled():
                 held._per_optimizer_states.clear()  # of the step in which this host was left behind
@@ -115,7 +115,7 @@ class ElasticHandler(SyncHandler):
             texts = {subject: str(value) for subject, value in settings.items()}
             size = sum(p.nbytes for p in self._params.values())
             self._membership = Membership(self.elastic, texts, state, self.tally, size)
-        self._hooks = [o.register_step_pre_hook(lambda *_: self._before_update()) for o in self.optimizers]
+        self._hooks = [o.register_step_pre_hook(self._run_before_update) for o in self.optimizers]
         self._install()
         atexit.register(self.leave)
         return state
@@ -125,6 +125,10 @@ class ElasticHandler(SyncHandler):
 
     def _install(self) -> None:
         """Add the hooks of a subclass to ``_hooks``."""
+
+    @_disable_dynamo
+    def _run_before_update(self, *_: object) -> None:
+        self._before_update()
 
     def _before_update(self) -> None:
         """Run before the step of an optimizer."""
@@ -254,6 +258,12 @@ def _check_parameters(model: nn.Module, params: Mapping[str, Tensor], trained: i
             f"prepared optimizers train {trained} parameters, of which {len(params)} are in prepared models",
             "with a lighthouse, models and optimizers are prepared before the loop",
             "call accelerator.prepare(model, optimizer) first",
+        )
+    if ignored := [name for name, p in params.items() if is_own(p)]:
+        raise ParameterError(
+            f"{ignored[0].partition('.')[2]!r} is trained, and listed in _ddp_params_and_buffers_to_ignore",
+            "with a lighthouse all hosts train the same parameters, so that one can replace another",
+            "take it off that list, or train without --lighthouse",
         )
     device = next(iter(params.values())).device
     unfit = [name for name, module in model.named_modules() if getattr(module, "sparse", False) is True]

@@ -12,9 +12,27 @@ from torch import Tensor
 from torch._C._distributed_c10d import _broadcast_coalesced
 
 from hf_decentral import errors
+from hf_decentral.elastic import transfer
+from hf_decentral.elastic.group import Messages
+from hf_decentral.elastic.state import TrainingState
 from hf_decentral.transport import messages
 
 T = TypeVar("T")
+
+
+class _HostChannel:
+    """Carries the training state between the processes of a host."""
+
+    def __init__(self, group: Any) -> None:
+        self._group = group
+
+    def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
+        works = [self._group.recv([tensor], peer, 0) for peer, tensor in inbox]
+        return works + [self._group.send([tensor], peer, 0) for peer, tensor in outbox]
+
+    def finish(self, works: list[Any]) -> None:
+        for work in works:
+            work.wait()
 
 
 class Host:
@@ -42,13 +60,14 @@ class Host:
             raise shared
         return cast(T, result)
 
-    def share(self, data: bytes) -> bytes:
-        """Return the first process's bytes, which may be gigabytes. Collective."""
-        if self._group is None or not (size := self.lead(lambda: len(data))):
-            return data
-        buffer = bytearray(data if self.leads else size)
-        dist.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), 0, self._group)
-        return bytes(buffer)
+    def share(self, state: TrainingState) -> None:
+        """Give the other processes the first one's state. Collective."""
+        if self._group is None:
+            return
+        if self.leads:
+            transfer.send(_HostChannel(self._group), range(1, dist.get_world_size()), state)
+        else:
+            transfer.receive(_HostChannel(self._group), 0, state)
 
     @torch.no_grad()
     def broadcast_(self, tensors: Sequence[Tensor]) -> None:

@@ -6,9 +6,9 @@ import logging
 import secrets
 import signal
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import TimeoutError as FutureTimeout
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty
 from typing import Any, TypeVar
@@ -17,19 +17,20 @@ import torch
 
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic import transfer
-from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, mean_steps, open_store, own_address
+from hf_decentral.elastic.config import ElasticConfig, split_address
+from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, mean_steps
 from hf_decentral.elastic.monitor import Monitor
-from hf_decentral.elastic.quorum import Commit, Roster, Status
+from hf_decentral.elastic.quorum import Commit, Roster, Status, ready_newcomers
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.tally import Tally
-from hf_decentral.errors import DecentralizedError, LeftBehind, PeerLost
+from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind, PeerLost
 from hf_decentral.transport.link_test import Link, measure_link
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 _POLL_SECONDS, _SIGNAL_SECONDS, _REPORT_SECONDS = 0.05, 2.0, 10.0
 _SILENT_SECONDS = 10.0  # that a signalled host waits for an exchange; torchrun kills it after 30
+_ATTEMPTS, _NEWCOMER_ATTEMPTS, _ENDING_ATTEMPTS = 6, 3, 2  # so that the others outlast these two kinds
 
 
 class EndedEarly(Exception):
@@ -62,10 +63,8 @@ class Membership:
     ) -> None:
         self.config, self._state = config, state
         self._tally, self._model_bytes = tally or Tally(), model_bytes
-        self._address = own_address(config.lighthouse)
-        self._store, store = open_store(self._address)
         name = f"{time.time_ns()}-{secrets.token_hex(4)}"
-        self.status = Status(name, config.slot, config.slots, run, store)
+        self.status = Status(name, config.slot, config.slots, run)
         self._monitor = Monitor(config, self.status)
         self.group = Group(0, 1, config.comm_timeout)
         self.slots: list[int] = []
@@ -85,7 +84,13 @@ class Membership:
     def join(self, step: int, saved: int) -> tuple[int, bool]:
         """Enter with the state of ``step``; return the step to continue from, and whether the run is new."""
         self.status.step, self.status.saved, self._waiting_since = step, saved, time.monotonic()
-        self.regroup(between_steps=True)
+        self.status.mixed, self._attempts = self._state.mixed, 0
+        try:
+            self.regroup(between_steps=True)
+        except BaseException:
+            self.withdraw()  # the caller may live on, and the others must not wait for it
+            self.status.group = self.status.request = ""
+            raise
         return self.status.step, self.status.committed[1] == 0
 
     def begin_step(self, step: int) -> None:
@@ -95,9 +100,19 @@ class Membership:
         self._monitor.active_at = self._waiting_since = time.monotonic()
         self.status.compute_seconds = float(self._tally.totals().compute_seconds)
         self._tally.others = {h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds}
-        newcomers = any(h.request and not h.committed for h in self._monitor.hosts)
+        self._monitor.joins.review_trials(step, self.slots)
+        newcomers = ready_newcomers(self._monitor.hosts)
         if newcomers or self._abandoned() or self.group.size < self.config.majority:
             self.regroup(between_steps=True)
+
+    @contextmanager
+    def compiling(self) -> Iterator[None]:
+        """Enclose long work of this host alone, for which the others wait up to ``join_timeout``."""
+        self._monitor.active_at = time.monotonic() + self.config.join_timeout - self.config.comm_timeout
+        try:
+            yield
+        finally:
+            self._monitor.active_at = time.monotonic()
 
     def wait(self, jobs: Iterable[Job]) -> list[Any]:
         """Return the results of the group's jobs; raise GroupBroken as soon as any member has given up."""
@@ -157,10 +172,10 @@ class Membership:
     def _next_commit(self, step: int, last: Commit) -> Commit:
         return [step, last[1] + 1 if last else 0, self.status.group]
 
-    def _commit(self, commit: Commit, timeout: float | None = None) -> None:
+    def _commit(self, commit: Commit) -> None:
         """Nobody applies a result before all hold it, so a survivor that fails here can still follow."""
         self.status.prepared = commit
-        self.wait([self.group.run(partial(self.group.barrier, Tag.BARRIER, timeout))])
+        self.wait([self.group.run(partial(self.group.barrier, Tag.BARRIER))])
         self.status.committed = commit
 
     def regroup(self, cause: str = "", between_steps: bool = False) -> None:
@@ -174,21 +189,45 @@ class Membership:
         began, paused_at, self._adopted = time.monotonic(), self._waiting_since, []
         while True:
             self.group.close()
+            if cause:
+                self._leave_if_suspect(cause)
             self._monitor.request(between_steps, self._waiting_since)
             asked = time.monotonic()
             roster = self._await_roster(began)
             self.waited_seconds += time.monotonic() - asked if self.status.committed else 0.0
             names = [host.name for host in roster.members]
-            self._attempts = self._attempts + 1 if names == self._names else 0
+            # Attempts with joiners are counted against those, and so cannot end the run.
+            self._attempts = self._attempts + 1 if names == self._names and not roster.joiners else 0
             self._names = names
-            if self._attempts >= (2 if self.ending else 6):  # a host that ends early gives up first
+            if self._attempts >= (_ENDING_ATTEMPTS if self.ending else _ATTEMPTS):
                 raise self._unreachable(roster, cause)
             try:
                 self._form(roster)
                 break
             except GroupBroken as error:
                 cause = str(error)
+            if roster.joiners:
+                self._note_failed_join(roster, cause)
+                began = time.monotonic()
         self._report(roster, cause, time.monotonic() - paused_at)
+
+    def _leave_if_suspect(self, cause: str) -> None:
+        """Leave if exchanges keep failing since this host joined, before the others give up."""
+        if self._attempts + 1 >= _NEWCOMER_ATTEMPTS and self._monitor.joins.on_trial(self.config.slot):
+            self.withdraw()
+            self.status.group = ""
+            raise LaunchError(
+                f"step {self.status.step} failed {self._attempts + 1} times since slot {self.config.slot} "
+                f"joined at {self.status.store}: {cause}",
+                "a host that joins exchanges with all others within comm_timeout; they train on without it",
+                "check this host's firewall, MTU and speed, or raise --comm_timeout on all hosts",
+            )
+
+    def _note_failed_join(self, roster: Roster, cause: str) -> None:
+        slots = [host.slot for host in roster.joiners]
+        logger.warning("Step %d: %s could not join (%s).", roster.step, _slots(slots), cause)
+        if self.config.slot not in slots:
+            self._monitor.joins.count_failure(slots)
 
     def _await_roster(self, began: float) -> Roster:
         report_at = _REPORT_SECONDS
@@ -223,12 +262,14 @@ class Membership:
             self._adopted.append(roster.committed)
         self._sent_before = self.sent_bytes
         group = self.group = Group(rank, len(self._names), self.config.comm_timeout)
-        self.wait([group.run(partial(group.connect, roster.donor.store, roster.name, self._address))])
+        address = split_address(status.store)[0]
+        self.wait([group.run(partial(group.connect, roster.donor.store, roster.name, address))])
         self._find_link(roster)
         if roster.joiners:
             self._heal(roster, roster.members[rank])
-        timeout = self.config.join_timeout if roster.joiners else None
-        self._commit(self._next_commit(roster.step, roster.committed), timeout)
+        self._commit(self._next_commit(roster.step, roster.committed))
+        if roster.committed:
+            self._monitor.joins.begin_trial((host.slot for host in roster.joiners), roster.step)
         self.formed_at = roster.step
 
     def _find_link(self, roster: Roster) -> None:
@@ -248,18 +289,53 @@ class Membership:
         self._tally.link = Link(*self.status.link) if len(self.status.link) == len(Link._fields) else None
 
     def _heal(self, roster: Roster, me: Status) -> None:
-        group, donor, state = self.group, roster.donor, self._state
-        if me is donor:
-            ranks = [roster.members.index(host) for host in roster.joiners]
-            slots = _slots(host.slot for host in roster.joiners)
-            logger.info("Sending the state of step %d to %s.", me.step, slots, extra={"event": "sending"})
-            self.wait([group.run(partial(transfer.send, group, ranks, state))])
-        elif me in roster.joiners:
-            if me.step > donor.step:
-                logger.warning("Slot %d goes back from step %d to the live run's.", me.slot, me.step)
-            receive = partial(transfer.receive, group, roster.members.index(donor), state, self.patience)
-            state.load(*self.wait([group.run(receive)]))
-            self.status.step = donor.step
+        began = self._waiting_since = time.monotonic()
+        channel = transfer.GroupChannel(self.group, self._await_transfer, self.config.comm_timeout)
+        try:
+            if me is roster.donor:
+                self._send_state(roster)
+            elif me in roster.joiners:
+                self._receive_state(roster, channel)
+            else:
+                channel.stand_by(roster.members.index(roster.donor))
+        finally:
+            self.waited_seconds += time.monotonic() - began
+
+    def _await_transfer(self, job: Job) -> None:
+        if time.monotonic() - self._waiting_since > _SILENT_SECONDS:
+            _exit_if_signalled()  # each wait may be too short for _result to look
+        self._result(job)
+
+    def _send_state(self, roster: Roster) -> None:
+        ranks = [roster.members.index(host) for host in roster.joiners]
+        bystanders = [rank for rank in self.group.peers if rank not in ranks]
+        channel = transfer.GroupChannel(
+            self.group, self._await_transfer, self.config.comm_timeout, bystanders
+        )
+        slots = _slots(host.slot for host in roster.joiners)
+        logger.info(
+            "Sending the state of step %d to %s.", roster.donor.step, slots, extra={"event": "sending"}
+        )
+        try:
+            transfer.send(channel, ranks, self._state)
+        except (GroupBroken, EndedEarly):
+            raise
+        except Exception as error:  # such as a state_dict() that fails; training does not depend on it
+            if not roster.committed:
+                raise
+            raise GroupBroken(f"slot {self.config.slot} cannot send its state: {error!r}") from None
+        channel.tell_bystanders(done=True)
+
+    def _receive_state(self, roster: Roster, channel: transfer.GroupChannel) -> None:
+        status, donor = self.status, roster.donor
+        if status.step > donor.step:
+            logger.warning("Slot %d goes back from step %d to the live run's.", status.slot, status.step)
+        status.prepared = []  # of an earlier attempt, whose state is overwritten now
+        try:
+            transfer.receive(channel, roster.members.index(donor), self._state)
+        finally:
+            status.mixed = self._state.mixed
+        status.step = donor.step
 
     def _report(self, roster: Roster, cause: str, seconds: float) -> None:
         before, self.slots = self.slots, [host.slot for host in roster.members]
@@ -318,7 +394,6 @@ class Membership:
         """Leave the run."""
         self._monitor.close()
         self.group.close()
-        self._store = None
 
 
 def _exit_if_signalled() -> None:

@@ -11,6 +11,7 @@ from dataclasses import asdict
 from queue import SimpleQueue
 
 from hf_decentral.elastic import quorum
+from hf_decentral.elastic.admission import JoinRecord, Reachability
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.lighthouse import Client
 from hf_decentral.elastic.quorum import Roster, Status
@@ -31,6 +32,7 @@ class Monitor:
         last_seen: the last ``hosts`` that were not empty.
         answers: to :meth:`request`: a new group, a refusal, or None if the run has left this host behind.
         active_at: when the training thread last stepped or waited.
+        joins: the failed joins that this host has seen.
     """
 
     def __init__(self, config: ElasticConfig, status: Status) -> None:
@@ -40,15 +42,18 @@ class Monitor:
         self.answers: SimpleQueue[Roster | DecentralizedError | None] = SimpleQueue()
         self.active_at = self._waiting_since = time.monotonic()
         self._refusals: Counter[str] = Counter()
-        self._client = Client(config.lighthouse, status.name)
         self._closed = False
         self._wake, self._lock = threading.Event(), threading.Lock()
+        self.joins = JoinRecord(config, status)
+        self._reachability = Reachability(config, status, self._wake.set)
+        self._client = Client(config.lighthouse, status.name)
         self._thread = threading.Thread(target=self._run, name="hf_decentral quorum", daemon=True)
         self._thread.start()
 
     def request(self, between_steps: bool, waiting_since: float) -> None:
         """Leave the present group and ask for a new one."""
         with self._lock:
+            self.answers = SimpleQueue()  # an answer to a request that was given up is void
             self.status.group, self.status.request = "", secrets.token_hex(4)
             self.status.between_steps, self._waiting_since = between_steps, waiting_since
         self._wake.set()
@@ -59,6 +64,7 @@ class Monitor:
         self._wake.set()
         self._thread.join()
         self._client.close()
+        self._reachability.close()
 
     def _run(self) -> None:
         answered_at, warned = time.monotonic(), False
@@ -68,8 +74,11 @@ class Monitor:
                 now = time.monotonic()
                 self.status.overdue = now - self._waiting_since > self._config.comm_timeout
                 self.status.stalled = now - self.active_at > self._config.comm_timeout
+                self.joins.publish()
+                self._reachability.publish()
                 status = asdict(self.status)
             everybody = quorum.parse(self._client.quorum(status))
+            self._reachability.update(everybody)
             with self._lock:
                 self._update(everybody)
             if everybody:

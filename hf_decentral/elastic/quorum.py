@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from hf_decentral.elastic.config import split_address
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError, MismatchError
+from hf_decentral.network import is_loopback
 
+MAX_FAILED_JOINS = 3  # of a slot, after which it is refused
+REFUSAL_TIMEOUTS = 5  # for so many comm_timeouts
 Commit = list[Any]
 """Identifies a collective as ``[step, serial number, group]``; later ones compare greater. Empty: none."""
 
@@ -34,6 +39,9 @@ class Status:
     saved: int = 0  # the step of results on its disk, which a run at an earlier step would replace
     compute_seconds: float = 0.0  # of a step without its waits, for the report
     link: list[Any] = field(default_factory=list)  # as measured when the run began
+    reached: dict[str, str] = field(default_factory=dict)  # by tested store: "", or why connecting failed
+    failed_joins: dict[str, int] = field(default_factory=dict)  # by slot, as this host counted them
+    mixed: bool = False  # a transfer has replaced a part of its state, so it must not be a donor
 
 
 @dataclass(frozen=True)
@@ -63,7 +71,11 @@ def parse(messages: Iterable[Any]) -> list[Status]:
         with suppress(TypeError, ValueError):
             host = Status(**json.loads(message))
             commits = [list(map(type, commit)) for commit in (host.committed, host.prepared) if commit]
-            if list(map(type, vars(host).values())) == types and all(c == [int, int, str] for c in commits):
+            if (
+                list(map(type, vars(host).values())) == types
+                and all(commit == [int, int, str] for commit in commits)
+                and all(isinstance(count, int) for count in host.failed_joins.values())
+            ):
                 hosts.append(host)
     return hosts
 
@@ -83,13 +95,87 @@ def admit(hosts: Sequence[Status]) -> tuple[list[Status], dict[str, Decentralize
             refused[host.name] = _mismatch(host, ranked[0])
         elif _goes_back(host, ranked[0]):
             refused[host.name] = _replaces(host, f"the live run is at step {ranked[0].step}")
+        elif not host.committed and failed_joins(host, hosts) >= MAX_FAILED_JOINS:
+            refused[host.name] = _keeps_failing(host)
         elif admitted.setdefault(host.slot, host) is not host:
             refused[host.name] = LaunchError(
                 f"slot {host.slot} is taken by the host at {admitted[host.slot].store}",
                 f"each host has its own slot, from 0 to {host.slots - 1}",
                 "give another --slot, or stop that host first",
             )
-    return [admitted[slot] for slot in sorted(admitted)], refused
+    remaining = [admitted[slot] for slot in sorted(admitted)]
+    while found := _find_cut_off(remaining):
+        refused[found[0].name] = found[1]
+        remaining.remove(found[0])
+    return remaining, refused
+
+
+def failed_joins(host: Status, hosts: Sequence[Status]) -> int:
+    """Return how often a host's slot has failed to join, by the highest count in its run."""
+    return max(other.failed_joins.get(str(host.slot), 0) for other in hosts if other.run == host.run)
+
+
+def _keeps_failing(host: Status) -> LaunchError:
+    return LaunchError(
+        f"slot {host.slot} at {host.store} has failed to join {MAX_FAILED_JOINS} times in a row",
+        "a joining host loads the state and takes its first steps, and is never silent for comm_timeout",
+        "see its earlier messages, and check its memory and its firewall; the others train on, and accept "
+        f"this slot again after {REFUSAL_TIMEOUTS} times comm_timeout",
+    )
+
+
+def on_loopback(host: Status) -> bool:
+    """Return whether a host advertises an address that only its own machine can reach."""
+    with suppress(ValueError):
+        return is_loopback(split_address(host.store)[0])
+    return False
+
+
+def _find_cut_off(hosts: Sequence[Status]) -> tuple[Status, LaunchError] | None:
+    """Return the newcomer with the most failed connections, and its error."""
+    pairs = [(a, b) for a in hosts for b in hosts if a is not b and not (a.committed and b.committed)]
+    failed = [(a, b) for a, b in pairs if a.reached.get(b.store)]
+    with_members = [(a, b) for a, b in failed if a.committed or b.committed]
+    # Among newcomers only all results together show which one is cut off.
+    failed = with_members or (failed if all(b.store in a.reached for a, b in pairs) else [])
+    if not failed:
+        return None
+    sources, targets = (Counter(pair[end].name for pair in failed) for end in (0, 1))
+    host = max(
+        (host for pair in failed for host in pair if not host.committed),
+        key=lambda h: (sources[h.name] + targets[h.name], targets[h.name], on_loopback(h), h.name),
+    )
+    own = [pair for pair in failed if host in pair]
+    return host, _cut_off(host, *max(own, key=lambda pair: pair[1] is host))
+
+
+def _cut_off(host: Status, source: Status, target: Status) -> LaunchError:
+    advice = (
+        f"on slot {target.slot}, give --lighthouse as the others do, and no GLOO_SOCKET_IFNAME of loopback"
+        if on_loopback(target)
+        else "open the firewall between the hosts; in a container use the host network, or a VPN interface "
+        "named in GLOO_SOCKET_IFNAME"
+    )
+    return LaunchError(
+        f"slot {host.slot} cannot join: slot {source.slot} cannot connect to slot {target.slot} at "
+        f"{target.store} ({source.reached[target.store]})",
+        "all hosts reach each other on any TCP port of the addresses that they advertise",
+        advice,
+    )
+
+
+def is_connected(host: Status, others: Iterable[Status]) -> bool:
+    """Return whether connections between a host and each other one have succeeded in both directions."""
+    return all(
+        other is host or other.reached.get(host.store) == host.reached.get(other.store) == ""
+        for other in others
+    )
+
+
+def ready_newcomers(hosts: Sequence[Status]) -> list[Status]:
+    """Return the hosts for which a live run should pause."""
+    members = [host for host in hosts if host.committed]
+    return [host for host in hosts if host.request and not host.committed and is_connected(host, members)]
 
 
 def _mismatch(host: Status, reference: Status) -> MismatchError:
@@ -142,16 +228,31 @@ def next_roster(hosts: Sequence[Status]) -> Roster | None:
     latest = max(host.committed for host in hosts)
     current = [host for host in waiting if is_current(host, hosts)] if latest else waiting
     overdue = any(host.overdue for host in current)
-    if not current or not all(host.request or (host.stalled and overdue) for host in hosts):
+    awaited = [h for h in hosts if not latest or h.committed or h.prepared or h.group]
+    if not current or not all(host.request or (host.stalled and overdue) for host in awaited):
         return None
     if not latest:  # the start, from the newest checkpoint that any host has loaded
-        if len(waiting) < hosts[0].slots and not overdue:
+        whole = [host for host in waiting if not host.mixed]
+        tested = all(is_connected(host, waiting) for host in waiting)
+        if not whole or not tested or (len(waiting) < hosts[0].slots and not overdue):
             return None
-        current = [max(waiting, key=lambda host: host.step)]
+        current = [max(whole, key=lambda host: host.step)]
     donor = max(current, key=lambda host: (host.between_steps, host.step))
     # In the middle of a step, newcomers count for the majority but join before the next one.
-    joiners = [h for h in waiting if h not in current and not h.committed and donor.between_steps]
+    joiners = _choose_joiners(waiting, current) if donor.between_steps else []
     members = [host for host in waiting if host in current + joiners]
     return (
         None if donor.between_steps and not has_majority(members) else Roster(members, donor, joiners, latest)
     )
+
+
+def _choose_joiners(waiting: Sequence[Status], current: list[Status]) -> list[Status]:
+    """Return the newcomers that join now. After a failure as few as possible, to find the one at fault."""
+    joiners: list[Status] = []
+    newcomers = [host for host in waiting if host not in current and not host.committed]
+    for host in sorted(newcomers, key=lambda host: failed_joins(host, waiting)):
+        if failed_joins(host, waiting) and joiners and has_majority(current + joiners):
+            break
+        if is_connected(host, current + joiners):
+            joiners.append(host)
+    return joiners

@@ -1,41 +1,64 @@
-"""The training state that a joining host receives, as safetensors and JSON. Nothing is unpickled."""
+"""The training state that a joining host receives: an outline in JSON, and tensors. Nothing is unpickled."""
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping, Sequence
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import compress
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
+from hf_decentral.averaging.rules import is_own
+from hf_decentral.elastic.chunks import hash_tensors
 from hf_decentral.elastic.configs import describe_configs, digest
 from hf_decentral.engine.gradients import params_of
-from hf_decentral.errors import MismatchError, ParameterError
+from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
 from hf_decentral.transport import messages
 
 _BYTES_PER_WEIGHT, _OTHER_BYTES = 64, 1 << 28  # far above any common optimizer
+Fill = Callable[[Sequence[Tensor], int], None]
+"""Overwrites tensors with the donor's next section; also takes the bytes of all sections."""
+
+
+@dataclass(frozen=True)
+class _Placeholder:
+    """Stands for a tensor in the outline."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+    on_cpu: bool
 
 
 class TrainingState:
     """Weights, buffers, optimizers, and named objects that have ``state_dict`` and ``load_state_dict``.
 
+    A state is received in place, since a second copy may not fit in memory.
+
     Attributes:
-        received: what :meth:`load` was given, for the other processes of the host; the caller clears it.
+        received: whether :meth:`load` has completed since :meth:`joining` began.
+        mixed: whether a transfer has replaced only a part. Only a complete one clears this.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], objects: Mapping[str, Any]) -> None:
         self._model = model
-        self._objects = {f"optimizer {k}": optimizer for k, optimizer in enumerate(optimizers)} | dict(
-            objects
-        )
-        self.max_bytes = _BYTES_PER_WEIGHT * sum(t.numel() for t in self._weights().values()) + _OTHER_BYTES
-        self.received: list[bytes] = []
+        # Buffers outside state_dict() may be random. Keep today's tensors: a cache that grows is replaced.
+        saved = model.state_dict().keys()
+        self._unsaved = {name: buffer for name, buffer in model.named_buffers() if name not in saved}
+        named = {f"optimizer {k}": optimizer for k, optimizer in enumerate(optimizers)} | dict(objects)
+        # Optimizers last: other objects are held twice while they load, in the space of the moments.
+        self._objects = dict(sorted(named.items(), key=lambda item: isinstance(item[1], Optimizer)))
+        self.max_bytes = _BYTES_PER_WEIGHT * sum(t.numel() for t in self.weights().values()) + _OTHER_BYTES
+        self.received = self.mixed = False
+        self._guards: list[RemovableHandle] = []
         for name, held in objects.items():  # fails now rather than when a host returns
             try:
-                messages.encode(held.state_dict())
+                messages.encode(_take_tensors(held.state_dict(), []))
             except TypeError as error:
                 raise ParameterError(
                     f"the state of {name} cannot be sent to a joining host ({error})",
@@ -43,51 +66,154 @@ class TrainingState:
                     "convert it in state_dict() and load_state_dict()",
                 ) from error
 
-    def _weights(self) -> dict[str, Tensor]:
+    def weights(self) -> dict[str, Tensor]:
+        """Return the parameters and buffers, except those that DDP is told to ignore."""
         persistent = self._model.state_dict().keys()
         buffers = {name: buffer for name, buffer in self._model.named_buffers() if name in persistent}
-        return dict(self._model.named_parameters()) | buffers
+        weights = dict(self._model.named_parameters()) | buffers | self._unsaved
+        return {name: tensor for name, tensor in weights.items() if not is_own(tensor)}
 
     def describe(self) -> dict[str, str]:
         """Return what must be equal on hosts that share this state."""
-        weights = self._weights()
+        weights = self.weights()
         layout = [(name, list(t.shape), t.dtype, t.requires_grad) for name, t in weights.items()]
         numbers = sum(t.numel() for t in weights.values())
         kinds = {name: type(held).__name__ for name, held in self._objects.items()}
         model = f"{numbers} numbers in {len(weights)} tensors (layout {digest(repr(layout))})"
         return {"the model": model, **describe_configs(self._model), **kinds}
 
-    def digests(self) -> Tensor:
-        """Return a 56-bit hash of each weight."""
-        raw = (t.detach().cpu().reshape(-1).view(torch.uint8).numpy().data for t in self._weights().values())
-        return torch.tensor([int(hashlib.sha256(data).hexdigest()[:14], 16) for data in raw])
+    def hash_weights(self) -> Iterator[int]:
+        """Yield a 56-bit hash of each weight."""
+        return hash_tensors(list(self.weights().values()))
 
-    def pack(self, needed: Sequence[bool]) -> bytes:
-        """Serialize the objects and the needed weights."""
-        states = {name: held.state_dict() for name, held in self._objects.items()}
-        return messages.encode([dict(compress(self._weights().items(), needed)), states])
+    def digests(self) -> Tensor:
+        """Return the hashes of all weights."""
+        return torch.tensor(list(self.hash_weights()))
+
+    def outline(self, needed: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
+        """Return the state without its tensors, and those in sections: each object's, then needed weights."""
+        if self.mixed:
+            _refuse_mixed()
+        states = [held.state_dict() for held in self._objects.values()]
+        parts = [*states, dict(compress(self.weights().items(), needed))]
+        sections: list[list[Tensor]] = [[] for _ in parts]
+        *states, weights = map(_take_tensors, parts, sections)
+        return messages.encode([weights, dict(zip(self._objects, states, strict=True))]), sections
 
     @torch.no_grad()
-    def load(self, packed: bytes) -> None:
-        """Check what :meth:`pack` returned on another host, and put it in place."""
-        own = self._weights()
-        try:
-            weights, states = messages.decode(packed, "another host")
-            for name, weight in weights.items():
-                if (weight.shape, weight.dtype) != (own[name].shape, own[name].dtype):
-                    raise unusable(f"{name!r} is {list(weight.shape)} of {weight.dtype}")
-            for name, held in self._objects.items():
+    def load(self, outline: bytes, fill: Fill) -> None:
+        """Check the :meth:`outline` of another host, and only then replace this state, section by section."""
+        own = self.weights()
+        with _as_mismatch():
+            weights, states = messages.decode(outline, "another host")
+            total = self._check(weights, states, own)
+        self.mixed, self.received = True, False
+        for held in filter(_loads_like_torch, self._objects.values()):
+            held.state.clear()
+        for name, held in self._objects.items():
+            tensors: list[Tensor] = []
+            with _as_mismatch():
+                state = _allocate(states[name], tensors, held)
+            fill(tensors, total)
+            with _as_mismatch():
                 if isinstance(held, Optimizer):
-                    _check_moments(held, states[name])
-            for name, held in self._objects.items():
-                held.load_state_dict(states[name])
-                if isinstance(held, Optimizer):
-                    _restore_dtypes(held, states[name])
-        except (LookupError, ValueError, TypeError, AttributeError) as error:
-            raise unusable(repr(error)) from error
+                    _load_optimizer(held, state)
+                else:
+                    held.load_state_dict(state)
+        fill([own[name] for name in weights], total)
+        self.mixed, self.received = False, True
+
+    def _check(self, weights: Any, states: Any, own: Mapping[str, Tensor]) -> int:
+        """Return the bytes of all tensors, or raise if the outline does not fit."""
         for name, weight in weights.items():
-            own[name].copy_(weight)
-        self.received.append(packed)
+            if (weight.shape, weight.dtype) != (own[name].shape, own[name].dtype):
+                raise unusable(f"{name!r} is {list(weight.shape)} of {weight.dtype}")
+        if list(states) != list(self._objects):
+            raise unusable(f"it consists of {list(states)}")
+        for name, held in self._objects.items():
+            if isinstance(held, Optimizer):
+                _check_moments(held, states[name])
+        found: list[_Placeholder] = []
+        _replace([weights, states], _Placeholder, found.append)
+        total = sum(placeholder.shape.numel() * placeholder.dtype.itemsize for placeholder in found)
+        if total > self.max_bytes or any(length < 0 for each in found for length in each.shape):
+            raise unusable(f"it has {total} bytes, and this model allows {self.max_bytes}")
+        return total
+
+    @contextmanager
+    def joining(self) -> Iterator[None]:
+        """Enclose a join. If it fails after changing the state, models and optimizers refuse to be saved."""
+        while self._guards:
+            self._guards.pop().remove()
+        self.received = False
+        try:
+            yield
+        except BaseException:
+            self.mixed |= self.received  # complete, but the caller has not learnt its step
+            if self.mixed:
+                optimizers = (held for held in self._objects.values() if isinstance(held, Optimizer))
+                guarded: list[Any] = [*self._model.modules(), *optimizers]
+                self._guards = [held.register_state_dict_pre_hook(_refuse_mixed) for held in guarded]
+            raise
+
+
+def _refuse_mixed(*_: object) -> None:
+    raise CheckpointError(
+        "this host's model and optimizer are partly its own and partly another host's, after a failed join",
+        "only a complete training state is saved or trained",
+        "start this host again; its checkpoints are unchanged",
+    )
+
+
+def _replace(value: Any, kind: type, change: Callable[[Any], Any]) -> Any:
+    """Return a copy of nested containers with each value of a kind changed. Other classes stay whole."""
+    container = type(value)
+    if isinstance(value, kind):
+        return change(value)
+    if container in (dict, OrderedDict, defaultdict):
+        items = ((key, _replace(item, kind, change)) for key, item in value.items())
+        return OrderedDict(items) if container is OrderedDict else dict(items)
+    if container in (list, tuple, deque):
+        changed = (_replace(item, kind, change) for item in value)
+        return deque(changed, value.maxlen) if container is deque else container(changed)
+    return value
+
+
+def _take_tensors(state: Any, tensors: list[Tensor]) -> Any:
+    """Return a state with placeholders, and append its tensors to the list."""
+
+    def take(tensor: Tensor) -> _Placeholder:
+        if tensor.layout != torch.strided:
+            raise TypeError(f"a tensor of layout {tensor.layout} cannot be sent")
+        tensors.append(tensor)
+        return _Placeholder(tensor.shape, tensor.dtype, tensor.is_cpu)
+
+    return _replace(state, Tensor, take)
+
+
+def _allocate(state: Any, tensors: list[Tensor], held: Any) -> Any:
+    """Return a state with empty tensors for its placeholders, and append them to the list."""
+
+    def allocate(part: Any, param: Tensor | None) -> Any:
+        def make(sent: _Placeholder) -> Tensor:
+            device = "cpu" if param is None or sent.on_cpu else param.device
+            if param is not None and param.shape == sent.shape:  # fused optimizers need its strides
+                tensors.append(torch.empty_like(param.detach(), dtype=sent.dtype, device=device))
+            else:
+                tensors.append(torch.empty(sent.shape, dtype=sent.dtype, device=device))
+            return tensors[-1]
+
+        return _replace(part, _Placeholder, make)
+
+    if not isinstance(held, Optimizer):
+        return allocate(state, None)
+    params = params_of(held)
+    return {
+        key: {k: allocate(moments, params[k]) for k, moments in part.items()}
+        if key == "state"
+        else allocate(part, None)
+        for key, part in state.items()
+    }
 
 
 def _check_moments(optimizer: Optimizer, state: dict[str, Any]) -> None:
@@ -99,18 +225,34 @@ def _check_moments(optimizer: Optimizer, state: dict[str, Any]) -> None:
                 raise unusable(f"{name} of parameter {index} is {list(moments[name].shape)}")
 
 
-def _restore_dtypes(optimizer: Optimizer, state: dict[str, Any]) -> None:
+def _loads_like_torch(held: Any) -> bool:
+    """Return whether this is an optimizer whose ``load_state_dict`` replaces its state unread."""
+    return isinstance(held, Optimizer) and type(held).load_state_dict is Optimizer.load_state_dict
+
+
+def _load_optimizer(optimizer: Optimizer, state: dict[str, Any]) -> None:
     """Undo torch's cast of the state to its parameter's dtype: the other hosts keep float32 beside bf16."""
-    params = params_of(optimizer)
-    for index, moments in state["state"].items():
+    params, given = params_of(optimizer), {index: dict(moments) for index, moments in state["state"].items()}
+    tensors = [(k, name, t) for k in given for name, t in given[k].items() if isinstance(t, Tensor)]
+    if _loads_like_torch(optimizer):
+        for index, name, sent in tensors:
+            if name != "step" and sent.dtype != params[index].dtype:  # the cast would copy all at once
+                given[index][name] = params[index].new_zeros(()).expand(sent.shape)
+    optimizer.load_state_dict(state | {"state": given})
+    for index, name, sent in tensors:
         loaded = optimizer.state[params[index]]
-        for name, sent in moments.items():
-            if (
-                isinstance(sent, Tensor)
-                and torch.is_tensor(loaded.get(name))
-                and loaded[name].dtype != sent.dtype
-            ):
-                loaded[name] = sent.to(loaded[name].device)
+        if torch.is_tensor(loaded.get(name)) and loaded[name].dtype != sent.dtype:
+            loaded[name] = sent.to(loaded[name].device)
+
+
+@contextmanager
+def _as_mismatch() -> Iterator[None]:
+    try:
+        yield
+    except DecentralizedError:
+        raise
+    except (LookupError, ValueError, TypeError, AttributeError) as error:
+        raise unusable(repr(error)) from error
 
 
 def unusable(problem: str) -> MismatchError:

@@ -1,55 +1,175 @@
-"""Carries the training state from a donor to the hosts that join."""
+"""Carries the training state from a donor to joining hosts, and on to their other processes.
+
+Receivers send a hash of each weight. The donor answers with an outline of the state, and then with its
+tensors in chunks, each of which is acknowledged. No wait covers more than a chunk or a few hashes, so a
+deadline on each wait counts progress. Only the calling thread touches the state: the network reads and writes
+buffers, so a transfer that was abandoned cannot change the state later.
+"""
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, Protocol
 
-import numpy as np
 import torch
+from torch import Tensor
 
-from hf_decentral.elastic.group import Group, Tag
+from hf_decentral.elastic.chunks import Chunk, cut_chunks, new_buffers
+from hf_decentral.elastic.group import Group, Job, Messages, Tag
 from hf_decentral.elastic.state import TrainingState, unusable
-from hf_decentral.errors import LaunchError
 
 logger = logging.getLogger(__name__)
-_CHUNK_BYTES = 1 << 20  # comm_timeout applies to each, so a slow transfer is not taken for a dead donor
+_WINDOW = 16  # messages in flight; 16 MB fill 1 Gbit/s at a round trip of 130 ms
 _REPORT_SECONDS = 5.0
 
 
-def send(group: Group, ranks: Sequence[int], state: TrainingState) -> None:
+class Channel(Protocol):
+    """Ordered messages of contiguous CPU tensors between ranks."""
+
+    def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
+        """Start to receive and send."""
+
+    def finish(self, works: list[Any]) -> None:
+        """Block until what :meth:`post` started is done."""
+
+
+class GroupChannel:
+    """A channel between hosts. The donor's also tells the other members that the transfer advances.
+
+    Args:
+        wait: waits for a job of the group.
+        timeout: the group's deadline.
+        bystanders: on the donor, the ranks that neither send nor receive the state.
+    """
+
+    def __init__(
+        self, group: Group, wait: Callable[[Job], object], timeout: float, bystanders: Sequence[int] = ()
+    ) -> None:
+        self._group, self._wait, self._timeout, self._bystanders = group, wait, timeout, bystanders
+        self._told_at = time.monotonic()
+
+    def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
+        """Start to receive and send."""
+        self._report_progress()
+        return self._group.post(Tag.STATE, inbox, outbox)
+
+    def finish(self, works: list[Any], timeout: float | None = None) -> None:
+        """Block until what :meth:`post` started is done."""
+        self._report_progress()
+        self._wait(self._group.run(partial(self._group.finish, works, timeout)))
+
+    def _report_progress(self) -> None:
+        if self._bystanders and time.monotonic() - self._told_at > self._timeout / 4:
+            self.tell_bystanders(done=False)
+
+    def tell_bystanders(self, done: bool) -> None:
+        """Renew the deadline of the bystanders, or end their wait."""
+        self._told_at = time.monotonic()
+        self.finish(self.post(outbox=[(rank, _number(done)) for rank in self._bystanders]))
+
+    def stand_by(self, donor: int) -> None:
+        """Wait for the end of the transfer, as long as it advances."""
+        done = _number(False)
+        while not done:
+            self.finish(self.post([(donor, done)]), 2 * self._timeout)
+
+
+def _number(value: int) -> Tensor:
+    return torch.tensor([int(value)], device="cpu")
+
+
+class _Window:
+    """Keeps a limited number of messages in flight."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._posted: deque[list[Any]] = deque()
+
+    def post(self, inbox: Messages = (), outbox: Messages = ()) -> None:
+        """Start messages, and wait until the buffer of the next ones is free."""
+        self._posted.append(self._channel.post(inbox, outbox))
+        if len(self._posted) == _WINDOW:
+            self._channel.finish(self._posted.popleft())
+
+    def drain(self) -> None:
+        while self._posted:
+            self._channel.finish(self._posted.popleft())
+
+
+@torch.no_grad()
+def send(channel: Channel, ranks: Sequence[int], state: TrainingState) -> None:
     """Send the state, without weights that all receivers have already, such as a frozen base model."""
-    own = state.digests()
-    theirs = own.new_empty(len(ranks), *own.shape)
-    group.finish(group.post(Tag.STATE, inbox=zip(ranks, theirs, strict=True)))
-    packed = bytearray(state.pack((theirs != own).any(0).tolist()))
-    chunks = [
-        torch.tensor([len(packed)]),
-        *torch.split(torch.frombuffer(packed, dtype=torch.uint8), _CHUNK_BYTES),
-    ]
-    group.finish(group.post(Tag.STATE, outbox=[(rank, chunk) for chunk in chunks for rank in ranks]))
+    window, hashes = _Window(channel), []
+    for own in state.hash_weights():
+        theirs = [_number(0) for _ in ranks]
+        hashes.append((own, theirs))
+        window.post(zip(ranks, theirs, strict=True))
+    window.drain()
+    outline, sections = state.outline([any(int(other) != own for other in theirs) for own, theirs in hashes])
+    window.post(outbox=[(rank, _number(len(outline))) for rank in ranks])
+    window.drain()
+    buffers = new_buffers(_WINDOW, state.weights().values())
+    for tensors in ([torch.frombuffer(bytearray(outline), dtype=torch.uint8)], *sections):
+        for data, chunk in cut_chunks(tensors, buffers):
+            for part, place in chunk:
+                place.copy_(part)
+            window.post([(rank, _number(0)) for rank in ranks], [(rank, data) for rank in ranks])
+        window.drain()
 
 
-def receive(group: Group, donor: int, state: TrainingState, timeout: float) -> bytes:
-    """Return what :meth:`TrainingState.pack` made on the donor, and log the progress."""
-    began = reported = time.monotonic()
-    header = torch.tensor([0])
-    group.finish(group.post(Tag.STATE, [(donor, header)], [(donor, state.digests())]))
+@torch.no_grad()
+def receive(channel: Channel, donor: int, state: TrainingState) -> None:
+    """Replace the state by what the donor sends. If that fails half way, ``state.mixed`` stays set."""
+    window, header = _Window(channel), _number(0)
+    for own in state.hash_weights():
+        window.post(outbox=[(donor, _number(own))])
+    window.post([(donor, header)])
+    window.drain()
     if not 0 < (size := int(header)) <= state.max_bytes:
-        raise unusable(f"it has {size} bytes, and this model allows {state.max_bytes}")
-    packed = np.empty(size, np.uint8)
-    works = group.post(Tag.STATE, [(donor, c) for c in torch.split(torch.from_numpy(packed), _CHUNK_BYTES)])
-    for number, work in enumerate(works):
-        progress, now = f"{number * _CHUNK_BYTES / 1e6:.0f} of {size / 1e6:.0f} MB", time.monotonic()
-        if now - began > timeout:
-            raise LaunchError(
-                f"only {progress} of the training state arrived within {timeout:g} s",
-                "the state arrives within join_timeout, while the other hosts wait",
-                "raise --join_timeout on all hosts",
-            )
-        if now - reported > _REPORT_SECONDS:
-            logger.warning("Receiving the training state: %s.", progress)
-            reported = now
-        group.finish([work])
-    return packed.tobytes()
+        raise unusable(f"its outline has {size} bytes, and this model allows {state.max_bytes}")
+    receiver = _Receiver(channel, donor, new_buffers(_WINDOW, state.weights().values()))
+    outline = torch.empty(size, dtype=torch.uint8, device="cpu")
+    receiver.fill([outline], size)
+    state.load(outline.numpy().tobytes(), receiver.fill)
+
+
+class _Receiver:
+    """Writes arriving chunks into tensors, and logs the progress."""
+
+    def __init__(self, channel: Channel, donor: int, buffers: Tensor) -> None:
+        self._channel, self._donor, self._buffers = channel, donor, buffers
+        self._bytes, self._reported_at = 0, time.monotonic()
+
+    def fill(self, tensors: Sequence[Tensor], total: int) -> None:
+        """Overwrite tensors with the donor's next section, out of ``total`` bytes."""
+        acknowledgements = _Window(self._channel)
+        for chunk in self._arrivals(cut_chunks(tensors, self._buffers)):
+            for part, place in chunk:
+                part.copy_(place)
+                self._bytes += part.nbytes
+            acknowledgements.post(outbox=[(self._donor, _number(0))])
+            if time.monotonic() - self._reported_at > _REPORT_SECONDS:
+                logger.warning(
+                    "Receiving the training state: %.0f of %.0f MB.", self._bytes / 1e6, total / 1e6
+                )
+                self._reported_at = time.monotonic()
+        acknowledgements.drain()
+
+    def _arrivals(self, chunks: Iterable[tuple[Tensor, Chunk]]) -> Iterator[Chunk]:
+        posted: deque[tuple[list[Any], Chunk]] = deque()
+
+        def take() -> Chunk:
+            works, chunk = posted.popleft()
+            self._channel.finish(works)
+            return chunk
+
+        for data, chunk in chunks:
+            posted.append((self._channel.post([(self._donor, data)]), chunk))
+            if len(posted) == _WINDOW:
+                yield take()
+        while posted:
+            yield take()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import pickle
 from dataclasses import asdict
 from functools import partial
 
@@ -18,16 +17,17 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from hf_decentral.elastic import quorum
 from hf_decentral.elastic.configs import describe_configs
 from hf_decentral.elastic.data import shard, step_batches
-from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.handler import SyncConfig
-from hf_decentral.errors import DataError, MismatchError, SettingsError
+from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.plugin.elastic import make_handler
 from hf_decentral.plugin.settings import resolve
 
 OLD, NEW = [4, 4, "group"], [5, 5, "group"]
+STORES = [f"192.0.2.{slot}:1" for slot in range(3)]
 
 
 def host(slot, committed=(), request="r", **more):
+    more = {"store": STORES[slot], "reached": dict.fromkeys(STORES, ""), **more}
     return quorum.Status(f"host {slot}", slot, 3, committed=list(committed), request=request, **more)
 
 
@@ -50,6 +50,18 @@ GROUPS = {
     "no second run": ([fresh(0, overdue=True), fresh(1), host(2, NEW, "", stalled=True)], None),
     "the start waits for all": ([fresh(0), fresh(1)], None),
     "until the deadline": ([fresh(0, overdue=True), fresh(1, step=8)], ([0, 1], [0])),
+    "a mixed state is no donor": ([fresh(0), fresh(1, step=8, mixed=True), fresh(2)], ([0, 1, 2], [1, 2])),
+    "only mixed states": ([fresh(slot, mixed=True) for slot in range(3)], None),
+    "the start waits for the tests": ([fresh(0), fresh(1), fresh(2, reached={})], None),
+    "an untested newcomer": (
+        [host(0, NEW, between_steps=True), host(1, NEW), fresh(2, reached={})],
+        ([0, 1], []),
+    ),
+    "a newcomer that gave up": ([host(0, NEW), host(1, NEW), host(2, request="")], ([0, 1], [])),
+    "one by one after a failure": (
+        [host(0, NEW, between_steps=True, failed_joins={"1": 2, "2": 1}), fresh(1), fresh(2)],
+        ([0, 2], [2]),
+    ),
 }
 
 
@@ -76,42 +88,32 @@ def test_a_newcomer_does_not_drop_a_checkpoint_that_is_ahead_of_the_run(loaded, 
 
 def test_foreign_statuses_are_ignored():
     good = asdict(host(0, NEW))
-    bad = [[], {}, good | {"step": "5"}, good | {"committed": ["x"]}]
+    bad = [[], {}, good | {"step": "5"}, good | {"committed": ["x"]}, good | {"failed_joins": {"0": ""}}]
     assert quorum.parse([None, "{", *map(json.dumps, [*bad, good])]) == [host(0, NEW)]
 
 
-def state_of(width=3, steps=0):
-    model = nn.Sequential(nn.Linear(2, width), nn.BatchNorm1d(width))
-    optimizer, scaler = torch.optim.Adam(model.parameters()), torch.GradScaler("cpu", 4.0, growth_interval=2)
-    scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [1, 4])
-
-    def train(steps):
-        for _ in range(steps):
-            optimizer.zero_grad()
-            scaler.scale(model(torch.eye(2)).exp().sum()).backward()
-            scaler.step(optimizer)
-            scaler.update()
-            scheduler.step()
-        return scaler.get_scale()
-
-    train(steps)
-    return TrainingState(model, [optimizer], {"scheduler": scheduler, "scaler": scaler}), train
+def cut(hosts, *pairs):
+    """Return the slots that are refused if these connections fail, each from a slot to a slot."""
+    for source, target in pairs:
+        hosts[source].reached[hosts[target].store] = "timed out"
+    return [int(name[-1]) for name in quorum.admit(hosts)[1]]
 
 
-def test_a_received_state_trains_on_like_the_donors():
-    (donor, train_donor), (joiner, train_joiner) = state_of(steps=3), state_of()
-    joiner.load(donor.pack((donor.digests() != joiner.digests()).tolist()))
-    assert train_donor(3) == train_joiner(3) == 32
-    assert torch.equal(donor.digests(), joiner.digests())
+@pytest.mark.parametrize("pairs", [[(0, 2)], [(2, 1)], [(0, 2), (1, 2)]])
+def test_of_a_member_and_a_newcomer_that_cannot_connect_the_newcomer_is_refused(pairs):
+    assert cut([host(0, NEW), host(1, NEW), fresh(2)], *pairs) == [2]
 
 
-def test_a_state_that_does_not_fit_changes_no_weight():
-    (other, _), (joiner, _) = state_of(1, steps=1), state_of()
-    before = joiner.digests()
-    for packed in (other.pack([True] * 7), other.pack([]), joiner.pack([True])[:-4], pickle.dumps({})):
-        with pytest.raises(MismatchError, match="another host"):
-            joiner.load(packed)
-    assert torch.equal(joiner.digests(), before)
+def test_at_the_start_only_the_host_that_is_cut_off_is_refused():
+    assert cut([fresh(0), fresh(1), fresh(2)], (1, 0), (2, 0)) == [0]
+    assert cut([fresh(0), fresh(1), fresh(2)], (1, 0), (1, 2), (0, 1), (2, 1)) == [1]
+    assert cut([fresh(0, reached={}), fresh(1), fresh(2, reached={})], (1, 0), (1, 2)) == []
+    assert cut([host(0, NEW), host(1, NEW), host(2, NEW)], (0, 1)) == []
+
+
+def test_a_run_does_not_pause_for_an_untested_newcomer():
+    assert quorum.ready_newcomers([host(0, NEW), host(1, NEW, reached={}), fresh(2)]) == []
+    assert quorum.ready_newcomers([host(0, NEW), host(1, NEW), fresh(2)]) == [fresh(2)]
 
 
 @pytest.mark.parametrize("processes", [1, 2])
@@ -132,7 +134,7 @@ def test_a_returning_host_continues_the_shuffled_order(processes):
 
 
 def test_shares_are_equally_long_and_cover_the_data():
-    assert [list(shard(list("abcd"), slot, 3)) for slot in range(3)] == [["a", "d"], ["b", "a"], ["c", "b"]]
+    assert [list(shard(list("abcd"), slot, 3)) for slot in range(3)] == [["c", "b"], ["a", "d"], ["b", "a"]]
     with pytest.raises(DataError, match="without streaming"):
         shard(iter("abcd"), 0, 3)
 

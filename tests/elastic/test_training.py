@@ -18,6 +18,7 @@ from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.elastic.group import GroupBroken
+from hf_decentral.elastic.quorum import ready_newcomers
 from hf_decentral.errors import DecentralizedError, LeftBehind, ParameterError
 from tests.elastic import hosts
 
@@ -46,7 +47,7 @@ def prepared(model, topology, lr=0.05, scaler=None, **settings):
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2, kwargs_handlers=[unused])
     accelerator.scaler = scaler  # Accelerate makes none on CPUs
     plugin = DecentralizedPlugin(topology, **settings).attach(accelerator)
-    loader = DataLoader(plugin.shard(ROWS))
+    loader = plugin.shard(DataLoader(ROWS))
     return plugin, *accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr), loader)
 
 
@@ -144,7 +145,7 @@ def test_gossip_keeps_the_mean_of_the_survivors_and_brings_them_together():
 
 def wait_for_newcomer(plugin):
     monitor = plugin.elastic._membership._monitor
-    while not any(host.request and not host.committed for host in monitor.hosts):
+    while not ready_newcomers(monitor.hosts):
         time.sleep(0.05)
 
 

@@ -1,0 +1,131 @@
+"""What one host finds out about newcomers: whether they can be reached, and whether they fail to join.
+
+It only publishes its findings in its status. The rules in ``quorum`` decide, alike on all hosts.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+
+from hf_decentral.elastic.config import ElasticConfig, split_address
+from hf_decentral.elastic.group import open_store, own_address
+from hf_decentral.elastic.quorum import MAX_FAILED_JOINS, REFUSAL_TIMEOUTS, Status, on_loopback
+from hf_decentral.errors import SettingsError
+from hf_decentral.network import source_address
+
+_CONNECT_SECONDS, _RETRY_SECONDS, _TRIES = 5.0, 0.5, 3
+_TRIAL_STEPS = 2  # a gossiping host first exchanges in its second step
+
+
+class Reachability:
+    """This host's store, and its connection tests of the others' stores.
+
+    Args:
+        notify: called when a test has ended.
+    """
+
+    def __init__(self, config: ElasticConfig, status: Status, notify: Callable[[], None]) -> None:
+        self._status, self._notify = status, notify
+        self._timeout = min(_CONNECT_SECONDS, config.comm_timeout)
+        self._stores: list[object] = []
+        self._tests: dict[str, list[str]] = {}  # by store; empty until the outcome is known
+        self._listen(own_address(config.lighthouse))
+
+    def _listen(self, address: str) -> None:
+        store, self._status.store = open_store(address)
+        self._stores.append(store)  # a group may be forming on an earlier one
+
+    def update(self, everybody: Sequence[Status]) -> None:
+        """Start the tests between newcomers and all others, and publish those that have ended."""
+        me = self._status
+        others = [host for host in everybody if host.name != me.name and host.run == me.run]
+        self._leave_loopback(others)
+        due = {host.store for host in others if not (host.committed and me.committed)}
+        # Successes outlast a join, so that a host that was left behind returns at once.
+        live = {host.store for host in others} if everybody else set(self._tests)
+        self._tests = {s: test for s, test in self._tests.items() if s in due or (s in live and test == [""])}
+        for store in due - set(self._tests):
+            arguments = store, self._tests.setdefault(store, [])
+            threading.Thread(
+                target=self._test, args=arguments, name="hf_decentral probe", daemon=True
+            ).start()
+        self.publish()
+
+    def publish(self) -> None:
+        """Put the outcomes into the status."""
+        self._status.reached = {store: test[0] for store, test in self._tests.items() if test}
+
+    def _test(self, store: str, outcome: list[str]) -> None:
+        for attempt in range(_TRIES):
+            time.sleep(_RETRY_SECONDS if attempt else 0)
+            try:
+                socket.create_connection(split_address(store), self._timeout).close()
+                problem = ""
+                break
+            except (OSError, SettingsError) as error:
+                problem = getattr(error, "strerror", None) or str(error).splitlines()[0]
+        outcome.append(problem)
+        self._notify()
+
+    def _leave_loopback(self, others: Sequence[Status]) -> None:
+        """Move to the interface that leads to the others, if this host knows the lighthouse as localhost."""
+        if not on_loopback(self._status) or os.environ.get("GLOO_SOCKET_IFNAME"):
+            return
+        for host in sorted(others, key=lambda host: (not host.committed, host.name)):
+            with suppress(OSError, ValueError):
+                if not on_loopback(host):
+                    # Numeric only: looking up a name would hold up the quorum.
+                    own = source_address(str(ipaddress.ip_address(split_address(host.store)[0])))
+                    if not ipaddress.ip_address(own).is_loopback:
+                        self._listen(own)
+                        return
+
+    def close(self) -> None:
+        """Close the stores."""
+        self._stores.clear()
+
+
+class JoinRecord:
+    """Counts the failed joins of each slot, since a host that is restarted has a new name."""
+
+    def __init__(self, config: ElasticConfig, status: Status) -> None:
+        self._status, self._refusal_seconds = status, REFUSAL_TIMEOUTS * config.comm_timeout
+        self._failures: dict[int, tuple[int, float]] = {}  # their number, and the time of the last
+        self._joined_at: dict[int, int] = {}
+
+    def count_failure(self, slots: Iterable[int]) -> None:
+        """Note that a group with these joiners could not be formed."""
+        now = time.monotonic()
+        self._failures = self._failures | {s: (self._failures.get(s, (0, now))[0] + 1, now) for s in slots}
+
+    def begin_trial(self, slots: Iterable[int], step: int) -> None:
+        """Note that hosts have the state. Their join still fails if they are lost in their first steps."""
+        self._joined_at |= dict.fromkeys(slots, step)
+
+    def on_trial(self, slot: int) -> bool:
+        """Return whether a host has only just joined."""
+        return slot in self._joined_at
+
+    def review_trials(self, step: int, live: Collection[int]) -> None:
+        """End the trial of hosts that were lost, or have trained."""
+        self.count_failure(slot for slot in self._joined_at if slot not in live)
+        self._joined_at = {
+            s: at for s, at in self._joined_at.items() if s in live and step < at + _TRIAL_STEPS
+        }
+        self._failures = {
+            s: entry for s, entry in self._failures.items() if s not in live or self.on_trial(s)
+        }
+
+    def publish(self) -> None:
+        """Put the counts into the status. A slot that has been refused long enough gets one more try."""
+        expired = time.monotonic() - self._refusal_seconds
+        self._status.failed_joins = {
+            str(slot): min(count, MAX_FAILED_JOINS - (last < expired))
+            for slot, (count, last) in self._failures.items()
+        }

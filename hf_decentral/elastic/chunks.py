@@ -1,0 +1,59 @@
+"""Reads and writes tensors of any size, layout and device through small, reused buffers."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator
+
+import torch
+from torch import Tensor
+
+CHUNK_BYTES = 1 << 20  # comm_timeout applies to each, so a slow link is not taken for a dead host
+_ALIGNMENT = 16  # the largest item size
+Chunk = list[tuple[Tensor, Tensor]]
+"""Pairs of a part of a tensor and its place in a buffer."""
+
+
+def new_buffers(count: int, tensors: Iterable[Tensor]) -> Tensor:
+    """Return ``count`` buffers as rows, pinned if any of the tensors is on a GPU."""
+    pinned = any(tensor.is_cuda for tensor in tensors)
+    return torch.zeros(count, CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned)
+
+
+def _split(tensor: Tensor) -> Iterator[Tensor]:
+    """Yield views that fit a buffer. They follow from the shape alone, since hosts' strides may differ."""
+    if tensor.nbytes <= CHUNK_BYTES:
+        yield tensor
+    elif rows := CHUNK_BYTES // tensor[0].nbytes:
+        yield from torch.split(tensor, rows)
+    else:
+        for row in tensor:
+            yield from _split(row)
+
+
+def cut_chunks(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
+    """Yield the used bytes of each buffer in turn, and what belongs in them. Copies nothing."""
+    chunk: Chunk = []
+    number = end = 0
+    for part in (part for tensor in tensors if tensor.numel() for part in _split(tensor.detach())):
+        start = end + -end % _ALIGNMENT
+        if start + part.nbytes > CHUNK_BYTES:
+            yield buffers[number, :end], chunk
+            chunk, number, start = [], (number + 1) % len(buffers), 0
+        end = start + part.nbytes
+        chunk.append((part, buffers[number, start:end].view(part.dtype).view(part.shape)))
+    if chunk:
+        yield buffers[number, :end], chunk
+
+
+def hash_tensors(tensors: list[Tensor]) -> Iterator[int]:
+    """Yield a 56-bit hash of each tensor."""
+    buffers = new_buffers(1, tensors)
+    for tensor in tensors:
+        hashed = hashlib.sha256()
+        for data, chunk in cut_chunks([tensor], buffers):
+            data.zero_()  # the gaps between parts
+            for part, place in chunk:
+                place.copy_(part)
+            hashed.update(data.numpy().data)
+        yield int(hashed.hexdigest()[:14], 16)
