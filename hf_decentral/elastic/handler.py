@@ -86,7 +86,7 @@ class ElasticHandler(SyncHandler):
         with state.joining():
             step, self.started_run = self._lead(lambda: self._membership.join(step, saved))
             if self._host.lead(lambda: state.received):
-                self._host.share(state)
+                self._host.share(state, lambda: self._membership.note_progress())
         for held in objects.values():
             if isinstance(held, GradScaler) and held.is_enabled():
                 held._per_optimizer_states.clear()  # of the step in which this host was left behind

@@ -23,8 +23,8 @@ T = TypeVar("T")
 class _HostChannel:
     """Carries the training state between the processes of a host."""
 
-    def __init__(self, group: Any) -> None:
-        self._group = group
+    def __init__(self, group: Any, on_progress: Callable[[], None] = lambda: None) -> None:
+        self._group, self._on_progress = group, on_progress
 
     def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
         works = [self._group.recv([tensor], peer, 0) for peer, tensor in inbox]
@@ -33,6 +33,7 @@ class _HostChannel:
     def finish(self, works: list[Any]) -> None:
         for work in works:
             work.wait()
+        self._on_progress()
 
 
 class Host:
@@ -60,12 +61,12 @@ class Host:
             raise shared
         return cast(T, result)
 
-    def share(self, state: TrainingState) -> None:
-        """Give the other processes the first one's state. Collective."""
+    def share(self, state: TrainingState, on_progress: Callable[[], None]) -> None:
+        """Give the other processes the state of the first one, which reports each chunk. Collective."""
         if self._group is None:
             return
         if self.leads:
-            transfer.send(_HostChannel(self._group), range(1, dist.get_world_size()), state)
+            transfer.send(_HostChannel(self._group, on_progress), range(1, dist.get_world_size()), state)
         else:
             transfer.receive(_HostChannel(self._group), 0, state)
 

@@ -112,7 +112,11 @@ class Membership:
         try:
             yield
         finally:
-            self._monitor.active_at = time.monotonic()
+            self.note_progress()
+
+    def note_progress(self) -> None:
+        """Keep the others from dropping this host for another ``comm_timeout``."""
+        self._monitor.active_at = time.monotonic()
 
     def wait(self, jobs: Iterable[Job]) -> list[Any]:
         """Return the results of the group's jobs; raise GroupBroken as soon as any member has given up."""
