@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -11,29 +12,39 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.amp.grad_scaler import GradScaler
+from torch.autograd import Variable
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, bf16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from hf_decentral.engine import replicas
 from hf_decentral.engine.all_reduce import CODES, CodedAllReduce, comm_hook, future_of
 from hf_decentral.engine.bucket import local
 from hf_decentral.engine.ddp_forward import name_lost_peers
 from hf_decentral.engine.ddp_wait import time_final_wait
+from hf_decentral.engine.gossip_handler import trained_by
 from hf_decentral.engine.gradients import trainable
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
+from hf_decentral.engine.handshake import make_equal
 from hf_decentral.engine.leftovers import destroy_unused, with_groups
 from hf_decentral.engine.step import Gossip
 from hf_decentral.engine.tally import Counters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_hosts
 
+logger = logging.getLogger(__name__)
 Hook = Callable[[Any], torch.futures.Future[Tensor]]
 
 
 class AllReduceHandler(SyncHandler):
-    """The mean of the gradients, under DistributedDataParallel or FSDP2."""
+    """The mean of the gradients, under DistributedDataParallel or FSDP2.
+
+    Attributes:
+        on_forward: called before DDP's forward pass communicates.
+    """
 
     reduces_gradients = True
 
@@ -43,7 +54,10 @@ class AllReduceHandler(SyncHandler):
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
         self._gradient_bytes = 0
         self._counters: list[RemovableHandle] = []
-        self._has_ddp = self._times_ddp = False
+        self._has_ddp = self._times_ddp = self._warned_of_local_steps = False
+        self.on_forward: Callable[[], None] = lambda: None
+        self._reductions: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
+        self._unchecked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
     @property
     def is_stock(self) -> bool:
@@ -64,7 +78,50 @@ class AllReduceHandler(SyncHandler):
             coded = self._open(model)
             coded.follow(model)
             hook = coded.reduce
-        model.register_comm_hook(_HookState(hook, self._gate(model)), comm_hook)
+        reduced = partial(_call_if_alive, weakref.WeakMethod(self._note_reduction), weakref.ref(model))
+        model.register_comm_hook(_HookState(hook, self._gate(model), reduced), comm_hook)
+
+    def _note_reduction(self, model: DistributedDataParallel) -> None:
+        """Check the replicas after this backward pass, if that is due."""
+        # Under join_uneven_inputs, workers that have run out of data fall behind on purpose.
+        if not model._join_config.enable and self._is_check_due(model):
+            engine = Variable._execution_engine
+            # Queued twice, to run after DDP has waited for its buckets.
+            engine.queue_callback(lambda: engine.queue_callback(partial(self._repair_replicas, model)))
+
+    def _is_check_due(self, model: nn.Module) -> bool:
+        """Count reductions, not optimizer steps: a worker that skipped a step must check with the others."""
+        count = self._reductions[model] = self._reductions.get(model, 0) + 1
+        requested = model in self._unchecked
+        self._unchecked.discard(model)
+        return self.config.workers > 1 and (requested or replicas.is_check_due(count))
+
+    def request_replica_check(self) -> None:
+        """Compare and repair the replicas after their next reduction. All workers must ask alike."""
+        self._unchecked.update(map(_uncompiled, self.models))
+
+    def _repair_replicas(self, model: nn.Module) -> None:
+        """Give all workers the first one's values of the reduced parameters, if they differ. Collective."""
+        gossiping = {id(p) for held in self.optimizers if not self.in_sync(held) for p in trainable(held)}
+        ignored = getattr(model, "parameters_to_ignore", ())
+        named = (model.module if isinstance(model, DistributedDataParallel) else model).named_parameters()
+        params = {n: p for n, p in named if p.requires_grad and n not in ignored and id(p) not in gossiping}
+        fingerprints = self.transport.gather(replicas.compute_fingerprints(params.values()))
+        if drift := replicas.find_drift(params, fingerprints):
+            make_equal(self.transport, [params[name].data for name in drift.names])
+            if self.transport.local == (0,):
+                step = self._reductions[model]
+                replicas.warn_of_repair(drift, step, f"workers {drift.replicas}", "worker 0")
+
+    @contextmanager
+    def backward(self, syncs: bool) -> Iterator[None]:
+        """Also check sharded replicas, whose reductions no hook of DDP counts."""
+        with super().backward(syncs):
+            yield
+            if syncs and self.config.mesh is not None:
+                for model in map(_uncompiled, self.models):
+                    if model in self._coded and self._is_check_due(model):
+                        self._repair_replicas(model)
 
     def _gate(self, model: DistributedDataParallel) -> Callable[[], bool]:
         return lambda: True
@@ -99,6 +156,7 @@ class AllReduceHandler(SyncHandler):
 
     @contextmanager
     def _before_forward(self) -> Iterator[None]:
+        self.on_forward()
         with self.naming(), self.timing_waits():  # DDP broadcasts buffers here
             yield
 
@@ -120,7 +178,24 @@ class AllReduceHandler(SyncHandler):
         super().prepare_optimizer(optimizer, models)
         self._counters.append(optimizer.register_step_post_hook(self._count))
 
+    def _check_reduced(self, optimizer: Optimizer) -> None:
+        """Warn of a step inside ``no_sync()``, and drop the report, which cannot see the script's traffic."""
+        unsynced = [m for m in self.models if not getattr(m, "require_backward_grad_sync", True)]
+        if not unsynced or not trained_by(optimizer, unsynced):
+            return
+        self.tally.restart()
+        if not self.is_stock and not self._warned_of_local_steps and torch.distributed.get_rank() == 0:
+            self._warned_of_local_steps = True
+            logger.warning(
+                "averaging=%r is not used: the optimizer steps inside no_sync(), as under "
+                "accelerate.LocalSGD, which sends uncompressed weights by itself. Remove that, or replace "
+                "it by the algorithm local_sgd.",
+                self.config.averaging,
+            )
+
+    @_disable_dynamo
     def _count(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._check_reduced(optimizer)
         if self.coded:
             return  # it counts its own bytes
         for p in trainable(optimizer):
@@ -169,12 +244,15 @@ class AllReduceHandler(SyncHandler):
 class _HookState:
     """DDP holds this from C++, hidden from the garbage collector: it must not refer to the model."""
 
-    def __init__(self, hook: Hook, gate: Callable[[], bool]) -> None:
-        self._hook, self._gate, self._reduces = hook, gate, False
+    def __init__(self, hook: Hook, gate: Callable[[], bool], on_reduction: Callable[[], None]) -> None:
+        self._hook, self._gate, self._on_reduction, self._reduces = hook, gate, on_reduction, False
 
+    @_disable_dynamo
     def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:
         if bucket.index() == 0:
             self._reduces = self._gate()
+            if self._reduces:
+                self._on_reduction()
         if self._reduces:
             return self._hook(bucket)
         future = future_of(bucket.buffer())
@@ -183,6 +261,11 @@ class _HookState:
 
     def __getstate__(self) -> dict[str, Any]:
         return {}  # DDP pickles its hooks, but its copy does not call them
+
+
+def _call_if_alive(method: Callable[[], Any], model: Callable[[], Any]) -> None:
+    if (alive := method()) is not None:
+        alive(model())
 
 
 def _uncompiled(model: nn.Module) -> nn.Module:

@@ -17,9 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from hf_decentral.averaging.rules import mark_ignored
+from hf_decentral.engine import replicas
 from hf_decentral.engine.all_reduce import CodedAllReduce
 from hf_decentral.engine.attach import gather_processes, open_transport
-from hf_decentral.engine.consensus import checksums
 from hf_decentral.engine.gradients import trainable
 from hf_decentral.engine.step import Gossip
 from hf_decentral.engine.tally import Counters, Tally
@@ -109,6 +110,7 @@ class SyncHandler:
 
     def prepare_model(self, model: nn.Module) -> None:
         """Add a model that is not in ``models``, after the optimizers that were prepared with it."""
+        mark_ignored(model)
         self.models.append(model)
 
     def reset(self) -> None:
@@ -195,12 +197,22 @@ class SyncHandler:
         """Restore what :meth:`state_dict` returned on this process."""
 
     def drifted(self) -> list[int]:
-        """Return the processes whose weights should equal the first worker's, and do not. Collective."""
-        params = [p for optimizer in filter(self.in_sync, self.optimizers) for p in trainable(optimizer)]
+        """Return the processes whose weights should equal the first worker's, and do not. Collective.
+
+        It sends no weights, since a signal may be pending. The next step repairs what it finds.
+        """
+        trained = (p for optimizer in filter(self.in_sync, self.optimizers) for p in trainable(optimizer))
+        params = {str(index): p for index, p in enumerate(trained)}
         shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())
-        digests = self.gather((shard, hash(tuple(checksums(params)))))
-        first = dict(reversed(digests))
-        return [rank for rank, (part, digest) in enumerate(digests) if digest != first[part]]
+        every = self.gather((shard, replicas.compute_fingerprints(params.values())))
+        first = dict(reversed(every))
+        found = [k for k, (part, own) in enumerate(every) if replicas.find_drift(params, [first[part], own])]
+        if found:
+            self.request_replica_check()
+        return found
+
+    def request_replica_check(self) -> None:
+        """Compare and repair the replicas in the next step, where they should be equal."""
 
     # ---- small messages ----
 

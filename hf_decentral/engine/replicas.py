@@ -1,0 +1,78 @@
+"""Find replicas that should be equal and are not, from a few numbers of each parameter."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from hf_decentral.engine.bucket import local
+
+logger = logging.getLogger(__name__)
+_FIRST_CHECK, _CHECK_EVERY = 10, 200
+_PARTS = 8
+# Unequal hardware rounds differently. Up to this share of a tensor's norm, replicas count as equal.
+_TOLERANCE = 1e-5
+_NOT_FINITE = 1e30
+
+
+class Drift(NamedTuple):
+    """How replicas differ from the first one.
+
+    Attributes:
+        replicas: those that differ by more than rounding.
+        names: the parameters that differ at all.
+        worst: the one that differs most.
+        distance: its estimated distance, as a share of its norm.
+    """
+
+    replicas: list[int]
+    names: list[str]
+    worst: str
+    distance: float
+
+
+def is_check_due(step: int) -> bool:
+    """Return whether to compare the replicas in this step. The early check finds a wrong setup."""
+    return step == _FIRST_CHECK or (step > 0 and step % _CHECK_EVERY == 0)
+
+
+@torch.no_grad()
+def compute_fingerprints(params: Iterable[Tensor]) -> Tensor:
+    """Return each parameter's norm and the sums of its parts, as ``[parameters, 1 + parts]`` on the CPU."""
+    rows = []
+    for p in map(local, params):
+        parts = (torch.view_as_real(p) if p.is_complex() else p).reshape(-1).tensor_split(_PARTS)
+        norms = torch.stack([torch.linalg.vector_norm(part, dtype=torch.float64) for part in parts])
+        rows.append(torch.stack([norms.norm(), *(part.sum(dtype=torch.float64) for part in parts)]))
+    if not rows:
+        return torch.zeros(0, 1 + _PARTS, dtype=torch.float64, device="cpu")
+    stacked = torch.stack([row.to(rows[0].device) for row in rows]).cpu()  # one wait for the device
+    return stacked.nan_to_num_(_NOT_FINITE, _NOT_FINITE, -_NOT_FINITE)
+
+
+def find_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tensor]) -> Drift | None:
+    """Compare the fingerprints of all replicas with the first; return None if they agree to rounding."""
+    every = torch.stack(list(fingerprints))  # [replicas, parameters, 1 + parts]
+    norms = every[:, :, 0].amax(0).clamp_(min=torch.finfo(every.dtype).tiny)
+    distances = (every - every[0]).norm(dim=2) / norms
+    tolerances = every.new_tensor([max(_TOLERANCE, torch.finfo(p.dtype).eps / 16) for p in params.values()])
+    replicas = (distances > tolerances).any(1).nonzero().flatten().tolist()
+    if not replicas:
+        return None
+    largest = dict(zip(params, distances.amax(0).tolist(), strict=True))
+    worst = max(largest, key=largest.__getitem__)
+    return Drift(replicas, [name for name in largest if largest[name] > 0], worst, largest[worst])
+
+
+def warn_of_repair(drift: Drift, step: int, differing: str, source: str) -> None:
+    """Log which replicas differed, and whose weights replaced theirs."""
+    logger.warning(
+        "Step %d: the weights of %s differed from those of %s, and were replaced by them (%d parameters; "
+        "most %r, by %.1e of its norm). Unequal hardware can cause this. Otherwise look for what only some "
+        "workers do: skip a step, change weights or gradients, use another learning rate or loss scale.",
+        *(step, differing, source, len(drift.names), drift.worst, drift.distance),
+    )
