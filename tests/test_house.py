@@ -136,7 +136,7 @@ def test_no_module_needs_itself():
 
 
 def test_no_collective_unpickles():
-    """Values from other hosts go through transport/messages.py."""
+    """Values from other hosts go through transport/messages.py; only a script's own gather() pickles."""
     banned = {"all_gather_object", "gather_object", "Unpickler"}
     banned |= {f"{verb}_object_list" for verb in ("broadcast", "scatter", "send", "recv")}
     found = [place for place, node in places(TREES, ast.alias) if node.name in banned]
@@ -144,7 +144,12 @@ def test_no_collective_unpickles():
     for place, node in places(TREES, ast.Attribute):
         if node.attr in banned or (getattr(node.value, "id", "") == "pickle" and "load" in node.attr):
             found.append(place)
-    assert not found
+    found += [place for place, node in places(TREES, ast.Attribute) if is_plugins_gather(node)]
+    assert [place.partition(":")[0] for place in found] == ["hf_decentral/plugin/objects.py"]
+
+
+def is_plugins_gather(node: ast.Attribute) -> bool:
+    return node.attr == "gather" and ast.unparse(node.value).endswith("plugin")
 
 
 def test_no_relative_imports():

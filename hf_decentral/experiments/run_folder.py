@@ -66,7 +66,7 @@ class RunFolder:
             "give another --output_dir, or see that the folder can be made",
         )
         try:
-            agreed(plugin.gather, lambda: self._begin(settings, resume, fixed), refusal)
+            agreed(plugin.handler.gather, lambda: self._begin(settings, resume, fixed), refusal)
         except CheckpointError as error:
             if isinstance(error.__cause__, CheckpointError):
                 raise error.__cause__ from None  # this worker's own words are clearer
@@ -152,7 +152,7 @@ class RunFolder:
             CheckpointError: on every worker, where one cannot read its part; nothing is changed.
         """
         asked = hyperparameters(optimizer)
-        last = last_common(self.checkpoints(), self.plugin.gather)
+        last = last_common(self.checkpoints(), self.plugin.handler.gather)
         if last is None:
             raise CheckpointError(
                 f"no checkpoint in {str(self._folder)!r} is one that all workers have",
@@ -184,7 +184,7 @@ class RunFolder:
 
 def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:
     """Return whether any worker finds a complete checkpoint in a run's folder. Collective."""
-    return any(plugin.gather(_has_checkpoint(output)))
+    return any(plugin.handler.gather(_has_checkpoint(output)))
 
 
 def _has_checkpoint(output: str) -> bool:

@@ -60,7 +60,7 @@ def train(topology: str, averaging: str, slowdown: int) -> None:
         if step in (0, STEPS - 1) and accelerator.is_local_main_process:
             counts.append(sent_bytes())
     plugin.report.finish()
-    sent = [(own[1] - own[0]) / (STEPS - 1) for own in plugin.gather(counts) if own]
+    sent = [(own[1] - own[0]) / (STEPS - 1) for own in plugin.handler.gather(counts) if own]
     if accelerator.is_main_process:
         print(f"  kernel    {sum(sent) / len(sent) / 1e6:.3f} MB per host and step\n", file=sys.stderr)
     accelerator.free_memory()
