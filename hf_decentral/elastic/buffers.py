@@ -1,14 +1,12 @@
-"""Give all hosts the buffers of the first one, as DDP does with its first worker's."""
+"""Find the buffers that hosts keep in agreement, as DDP does among its workers."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
-import torch
 from torch import Tensor, nn
 
-from hf_decentral.elastic.group import Group, Job, Tag
+from hf_decentral.averaging.rules import is_own
 
 
 class Buffers:
@@ -21,38 +19,10 @@ class Buffers:
             for model in models
             if getattr(model, "broadcast_buffers", True) is not False
             for module in model.modules()
-            for name, _ in module.named_buffers(recurse=False)
-            if name not in module._non_persistent_buffers_set
+            for name, buffer in module.named_buffers(recurse=False)
+            if name not in module._non_persistent_buffers_set and not is_own(buffer)
         ]
 
-    def _tensors(self) -> list[Tensor]:
+    def tensors(self) -> list[Tensor]:
+        """Return the buffers that the models have now."""
         return [getattr(module, name) for module, name in self._places]
-
-    def broadcast(self, group: Group) -> Job:
-        """Start to send them. The job returns the first host's bytes, or None if there is nothing to load."""
-        if not self._places or group.size == 1:
-            return lambda timeout=None: None
-        if group.rank:
-            data = torch.empty(sum(t.nbytes for t in self._tensors()), dtype=torch.uint8, device="cpu")
-        else:
-            data = torch.cat(
-                [t.detach().contiguous().view(-1).view(torch.uint8).cpu() for t in self._tensors()]
-            )
-        return group.run(partial(_transfer, group, data))
-
-    def load(self, data: Tensor | None) -> None:
-        """Overwrite the buffers with what :meth:`broadcast` received."""
-        if data is None:
-            return
-        tensors = self._tensors()
-        for tensor, part in zip(tensors, torch.split(data, [t.nbytes for t in tensors]), strict=True):
-            # Through .data, since a graph that was kept for another backward pass may have saved it.
-            tensor.data.copy_(part.clone().view(tensor.dtype).view(tensor.shape))
-
-
-def _transfer(group: Group, data: Tensor) -> Tensor | None:
-    if group.rank:
-        group.finish(group.post(Tag.BUFFERS, inbox=[(0, data)]))
-        return data
-    group.finish(group.post(Tag.BUFFERS, outbox=[(peer, data) for peer in group.peers]))
-    return None

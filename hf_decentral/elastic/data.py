@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable, Iterator, Sized
 from itertools import count, islice
 from typing import Any
@@ -18,6 +19,7 @@ from torch.utils.data import (
 )
 
 from hf_decentral.elastic.configs import digest
+from hf_decentral.elastic.dealing import SeededBatches
 from hf_decentral.errors import DataError
 
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
@@ -35,9 +37,12 @@ def check_indexed(dataset: Any) -> None:
 
 
 def shard(dataset: Any, slot: int, slots: int) -> Any:
-    """Return every ``slots``-th row. Shares are filled up with the first rows, so epochs end together."""
+    """Return one in ``slots`` rows. Shares are filled up with the first rows, so epochs end together."""
     check_indexed(dataset)
-    rows = [(first + slot) % len(dataset) for first in range(0, len(dataset), slots)]
+    # A fixed place in each group would give a slot one class, if the classes take turns.
+    turns = random.Random(0)
+    firsts = range(0, len(dataset), slots)
+    rows = [(first + (slot + int(turns.random() * slots)) % slots) % len(dataset) for first in firsts]
     return dataset.select(rows) if hasattr(dataset, "column_names") else Subset(dataset, rows)
 
 
@@ -77,18 +82,20 @@ def _shuffler(loader: Any, first_seed: Callable[[int], int]) -> Callable[[int], 
     """Return a function that seeds an epoch's order. In a new order, a returning host would repeat rows."""
     sampler = loader
     while inner := getattr(sampler, "batch_sampler", None) or getattr(sampler, "sampler", None):
-        sampler = inner
+        if isinstance(sampler := inner, SeededBatches):
+            return lambda epoch: None
     if isinstance(sampler, SeedableRandomSampler) or not isinstance(sampler, _RANDOM_SAMPLERS):
         return lambda epoch: None
     generator = sampler.generator = sampler.generator or torch.Generator().manual_seed(torch.initial_seed())
-    seed = first_seed(generator.initial_seed())
-    return lambda epoch: generator.manual_seed((seed + epoch) % 2**64)
+    own = first_seed(generator.initial_seed())  # joining may replace it by that of the run
+    return lambda epoch: generator.manual_seed((first_seed(own) + epoch) % 2**64)
 
 
 def _endless(loader: Any, taken: int, shuffle: Callable[[int], object]) -> Iterator[Any]:
     first, skipped = divmod(taken, len(loader))
     for epoch in count(first):
         rest = skip_first_batches(loader, skipped) if epoch == first and skipped else loader
+        loader.set_epoch(epoch)  # dealt batches read it there
         rest.set_epoch(epoch)
         shuffle(epoch)
         for batch in rest:

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 from accelerate import Accelerator
-from accelerate.data_loader import BatchSamplerShard, DataLoaderShard
+from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler
 
 from hf_decentral.elastic.config import ElasticConfig
 
@@ -19,20 +19,20 @@ def deal_batches(
     build: Callable[[], Any],
     accelerator: Accelerator,
     config: ElasticConfig,
-    seed: int,
+    seed: Callable[[], int],
     epoch: Callable[[], int],
 ) -> Any | None:
     """Return a loader with this process's share of every global batch.
 
     Args:
         build: returns a loader that the Accelerator has prepared. If it has not, the result is None.
-        epoch: returns the present epoch, which seeds the order on all hosts alike.
+        seed, epoch: return the run's seed and the present epoch, which fix the order on all hosts alike.
     """
     state, own = accelerator.state, (accelerator.num_processes, accelerator.process_index)
     total = config.slots * own[0]
     state.num_processes, state.process_index = total, config.slot * own[0] + own[1]
     try:
-        with _seeded(seed):
+        with _seeded(seed()):
             loader = build()
     finally:
         state.num_processes, state.process_index = own
@@ -41,15 +41,15 @@ def deal_batches(
     shard = loader.batch_sampler if isinstance(loader, DataLoaderShard) else None
     if not isinstance(shard, BatchSamplerShard) or shard.num_processes != total:
         return None
-    shard.batch_sampler = _SeededBatches(shard.batch_sampler, lambda: seed + epoch())
+    shard.batch_sampler = SeededBatches(shard.batch_sampler, seed, epoch)
     return loader
 
 
-class _SeededBatches:
+class SeededBatches:
     """A batch sampler whose order is the same on all hosts, though each has its own random numbers."""
 
-    def __init__(self, batches: Any, seed: Callable[[], int]) -> None:
-        self._batches, self._seed = batches, seed
+    def __init__(self, batches: Any, seed: Callable[[], int], epoch: Callable[[], int]) -> None:
+        self._batches, self._seed, self._epoch = batches, seed, epoch
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__dict__.get("_batches"), name)
@@ -58,7 +58,10 @@ class _SeededBatches:
         return len(self._batches)
 
     def __iter__(self) -> Iterator[Any]:
-        seed, sampler = self._seed(), getattr(self._batches, "sampler", self._batches)
+        sampler = getattr(self._batches, "sampler", self._batches)
+        seed = (self._seed() + self._epoch()) % 2**64
+        if isinstance(sampler, SeedableRandomSampler):
+            sampler.initial_seed, sampler.epoch = seed, 0
         if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
             generator.manual_seed(seed)
         with _seeded(seed):

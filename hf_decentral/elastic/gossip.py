@@ -12,8 +12,10 @@ from torch import Tensor, nn
 
 from hf_decentral import topology
 from hf_decentral.codecs.tiles import piece_size
+from hf_decentral.elastic.buffers import Buffers
 from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, mean_steps, plain_piece_size
 from hf_decentral.elastic.handler import ElasticHandler
+from hf_decentral.elastic.staging import Staging
 from hf_decentral.errors import LeftBehind, ParameterError
 from hf_decentral.rounds import Round
 
@@ -45,7 +47,7 @@ class ElasticGossip(ElasticHandler):
             if round.senders(group.rank) or round.receivers(group.rank):
                 wire = torch.bfloat16 if self.config.averaging == "bf16" else torch.float32
                 own = _flatten(list(self._params.values())).to(wire)
-                self._round = group, group.run(partial(_exchange, group, round, own))
+                self._round = group, group.run(partial(_exchange, group, round, own, Staging(own)))
 
     def _check_finite(self, step: int) -> None:
         """Leave the run rather than spread NaN. Joining again replaces the weights and the moments."""
@@ -92,18 +94,22 @@ class ElasticGossip(ElasticHandler):
         return True
 
     def unite(self) -> None:
-        """Give every host the mean of the trained weights. Collective over the live hosts."""
+        """Give every host the mean of the trained weights and buffers. Collective over the live hosts."""
         if self.joined:
             self._before_update()
             self._lead(self._take_mean)
-            self._host.broadcast_(list(self._params.values()))
+            self._host.broadcast_(self._averaged_tensors())
+
+    def _averaged_tensors(self) -> list[Tensor]:
+        buffers = [buffer for buffer in Buffers(self.models).tensors() if buffer.is_floating_point()]
+        return [*self._params.values(), *buffers]
 
     def finish(self) -> None:
         """Also give every host the mean."""
         self._before_update()
-        params = list(self._params.values())
+        tensors = self._averaged_tensors()
         super().finish()
-        self._host.broadcast_(params)
+        self._host.broadcast_(tensors)
 
     def _wait_for_end(self) -> None:
         self._membership.await_end()  # or an early end could meet the mean of a later evaluation
@@ -113,14 +119,14 @@ class ElasticGossip(ElasticHandler):
     @torch.no_grad()
     def _take_mean(self) -> None:
         """Hosts whose weights are not finite are left out; an extra number counts the others."""
-        membership, params = self._membership, list(self._params.values())
-        if not (finite := _is_finite(params)):
+        membership, params = self._membership, self._averaged_tensors()
+        if not (finite := _is_finite(list(self._params.values()))):
             logger.warning("The weights of slot %d are not finite; the mean omits them.", self.elastic.slot)
 
         def attempt() -> Tensor:
             group, flat = membership.group, _flatten([*params, params[0].new_ones(1)])
             pieces = torch.split(flat if finite else flat.zero_(), plain_piece_size(flat, group.size))
-            membership.wait([group.reduce(mean_steps(p, group.size, flat.dtype), Tag.MEAN) for p in pieces])
+            membership.wait([group.reduce(mean_steps(p, group.size, p.dtype), Tag.MEAN, p) for p in pieces])
             return flat[:-1].div_(float(flat[-1]))
 
         for p, mean in _unflatten(membership.collective(attempt), params):
@@ -133,7 +139,7 @@ class ElasticGossip(ElasticHandler):
             yield model
             return
         self._before_update()
-        own = [(p, p.detach().to("cpu", copy=True)) for p in self._params.values()]
+        own = [(p, p.detach().to("cpu", copy=True)) for p in self._averaged_tensors()]
         self.unite()
         self._averaged = True
         try:
@@ -144,17 +150,21 @@ class ElasticGossip(ElasticHandler):
                 p.detach().copy_(saved)
 
 
-def _exchange(group: Group, round: Round, own: Tensor) -> Tensor:
+def _exchange(group: Group, round: Round, own: Tensor, staging: Staging) -> Tensor:
     """Return ``sum_j w_ij (x_j - x_i)``. Differences keep the mean of all hosts, also in bf16."""
-    sent, size = own.cpu(), piece_size(len(own))
-    received = {peer: torch.empty_like(sent) for peer in round.senders(group.rank)}
+    with staging.on_side_stream():
+        sent, size = staging.to_cpu(own), piece_size(len(own))
+        received = {peer: staging.empty(len(own), dtype=own.dtype) for peer in round.senders(group.rank)}
     inbox = [(peer, piece) for peer, theirs in received.items() for piece in torch.split(theirs, size)]
     outbox = [(peer, piece) for peer in round.receivers(group.rank) for piece in torch.split(sent, size)]
     group.finish(group.post(Tag.ROUND, inbox, outbox))
-    change = torch.zeros_like(own, dtype=torch.float32)
-    for peer, weight in round.rows[group.rank]:
-        if peer in received:
-            change.add_(received[peer].to(change).sub_(own), alpha=weight)
+    with staging.on_side_stream():
+        change = torch.zeros_like(own, dtype=torch.float32)
+        for peer, weight in round.rows[group.rank]:
+            if peer in received:  # in chunks, so that the device holds no copy of a neighbour's weights
+                chunks = (torch.split(whole, size) for whole in (change, received[peer], own))
+                for total, theirs, ours in zip(*chunks, strict=True):
+                    total.add_(staging.to_device(theirs).float().sub_(ours), alpha=weight)
     return change
 
 

@@ -18,6 +18,7 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
 from hf_decentral.codecs.tiles import piece_size
 from hf_decentral.elastic.config import join_address, split_address
+from hf_decentral.elastic.staging import Staging
 from hf_decentral.errors import LaunchError
 from hf_decentral.network import source_address
 from hf_decentral.transport.background import Background
@@ -28,6 +29,7 @@ Job = Callable[..., Any]
 """Waits for background work and returns its result, like ``Future.result``."""
 Messages = Iterable[tuple[int, Tensor]]
 _CONNECT_SECONDS = 30.0
+_CHUNK_BYTES = 1 << 20  # the deadline applies to each, so a slow link is not taken for a lost host
 
 
 class GroupBroken(Exception):
@@ -37,7 +39,7 @@ class GroupBroken(Exception):
 class Tag(IntEnum):
     """Keeps kinds of messages apart. A reduction also uses the following number, for its second hop."""
 
-    GRADIENTS, MEAN, ROUND, BARRIER, STATE, END, BUFFERS, UNANSWERED = range(0, 16, 2)
+    GRADIENTS, MEAN, ROUND, BARRIER, STATE, END, BUFFERS, SMALL, UNANSWERED = range(0, 18, 2)
 
 
 def own_address(lighthouse: str) -> str:
@@ -98,7 +100,6 @@ class _Flight(NamedTuple):
 
     works: list[Any]
     received: Tensor
-    device: torch.device
     following: tuple[list[Any], Tensor] | None
 
 
@@ -166,34 +167,70 @@ class Group:
         self._next_barrier[tag] = self.post(tag, following)  # before sending: then no peer has left yet
         self.finish(works + self.post(tag, outbox=own), timeout)
 
-    def reduce(self, steps: Steps, tag: Tag) -> Job:
-        """Start a gather, or a scatter and a gather of equal size. Each stage has a thread, for overlap."""
+    def gather(self, own: Tensor) -> Job:
+        """Start to gather a small CPU tensor. The job returns ``[size, *shape]``, in the order of ranks."""
+
+        def exchange() -> Tensor:
+            every = torch.stack([own] * self.size)
+            inbox, outbox = [(peer, every[peer]) for peer in self.peers], [(peer, own) for peer in self.peers]
+            self.finish(self.post(Tag.SMALL, inbox, outbox))
+            return every
+
+        return self.run(exchange)
+
+    def broadcast(self, tensors: Sequence[Tensor], tag: Tag) -> Job:
+        """Start to send the first member's tensors. The job returns its values on the CPU; there, None."""
+        if self.rank:
+            data = torch.empty(sum(t.nbytes for t in tensors), dtype=torch.uint8, device="cpu")
+        else:
+            data = torch.cat([t.detach().contiguous().view(-1).view(torch.uint8).cpu() for t in tensors])
+
+        def transfer() -> list[Tensor] | None:
+            chunks = torch.split(data, _CHUNK_BYTES)
+            if not self.rank:
+                self.finish(self.post(tag, outbox=[(peer, c) for c in chunks for peer in self.peers]))
+                return None
+            self.finish(self.post(tag, inbox=[(0, chunk) for chunk in chunks]))
+            parts = zip(tensors, torch.split(data, [t.nbytes for t in tensors]), strict=True)
+            return [part.clone().view(t.dtype).view(t.shape) for t, part in parts]  # cloned for alignment
+
+        return self.run(transfer)
+
+    def reduce(self, steps: Steps, tag: Tag, like: Tensor | None = None) -> Job:
+        """Start a gather, or a scatter and a gather of equal size. Each stage has a thread, for overlap.
+
+        Args:
+            like: a tensor on the device on which the steps compute; None is the CPU.
+        """
+        staging = Staging(like)
         job: Job = lambda: None  # noqa: E731
         for stage, lane in enumerate(self._lanes):
-            job = _begin(lane, partial(self._advance, steps, job, tag + stage))
+            job = _begin(lane, partial(self._advance, steps, job, tag + stage, staging))
         return job
 
-    def _advance(self, steps: Steps, previous: Job, tag: int) -> _Flight | None:
+    def _advance(self, steps: Steps, previous: Job, tag: int, staging: Staging) -> _Flight | None:
         if self._closed:
             raise GroupBroken("the group was closed")
-        try:
-            if flight := previous():
-                self.finish(flight.works)
-                hop, tensor, _ = steps.send(flight.received.flatten(0, 1).to(flight.device))
-            else:
-                hop, tensor, _ = next(steps)
-        except StopIteration:
-            return None
-        own = tensor.cpu().contiguous()
-        parts: Sequence[Tensor] = [own] * self.size if hop.gathers else own.chunk(self.size)
-        works, received = flight.following if flight else self._expect(tag, parts[0])
-        following = None if hop.gathers else self._expect(tag + 1, parts[0])
-        works += self.post(tag, outbox=[(peer, parts[peer]) for peer in self.peers])
-        received[self.rank] = parts[self.rank]
-        return _Flight(works, received, tensor.device, following)
+        if flight := previous():
+            self.finish(flight.works)
+        with staging.on_side_stream():
+            try:
+                if flight:
+                    hop, tensor, _ = steps.send(staging.to_device(flight.received.flatten(0, 1)))
+                else:
+                    hop, tensor, _ = next(steps)
+            except StopIteration:
+                return None
+            own = staging.to_cpu(tensor)
+            parts: Sequence[Tensor] = [own] * self.size if hop.gathers else own.chunk(self.size)
+            works, received = flight.following if flight else self._expect(tag, parts[0], staging)
+            following = None if hop.gathers else self._expect(tag + 1, parts[0], staging)
+            works += self.post(tag, outbox=[(peer, parts[peer]) for peer in self.peers])
+            received[self.rank] = parts[self.rank]
+        return _Flight(works, received, following)
 
-    def _expect(self, tag: int, like: Tensor) -> tuple[list[Any], Tensor]:
-        received = like.new_empty(self.size, *like.shape)
+    def _expect(self, tag: int, like: Tensor, staging: Staging) -> tuple[list[Any], Tensor]:
+        received = staging.empty(self.size, *like.shape, dtype=like.dtype)
         return self.post(tag, [(peer, received[peer]) for peer in self.peers]), received
 
     def probe(self, peer: int) -> list[Any]:

@@ -5,16 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import torch
 from accelerate import Accelerator
+from accelerate.data_loader import get_sampler
+from torch.utils.data import DataLoader
 
 from hf_decentral import topology
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.config import JOIN_TIMEOUT, ElasticConfig
+from hf_decentral.elastic.data import check_indexed
+from hf_decentral.elastic.dealing import deal_batches
 from hf_decentral.elastic.gossip import ElasticGossip
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.lighthouse import require_torchft
 from hf_decentral.engine.handler import SyncConfig
-from hf_decentral.errors import SettingsError, TopologyError
+from hf_decentral.errors import DataError, SettingsError, TopologyError
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.settings import ALLREDUCE, Settings, then_allreduce
 
@@ -60,12 +65,53 @@ def _check_topology(name: str, elastic: ElasticConfig) -> None:
             raise unsupported(f"topology={name!r}", "push-sum and consensus control need all hosts")
 
 
+def deal_loader(
+    loader: DataLoader[Any], accelerator: Accelerator, config: ElasticConfig, seeds: dict[int, int]
+) -> Any:
+    """Prepare a loader so that it yields this process's share of the batches that DDP would read.
+
+    Args:
+        seeds: of each prepared loader's order, by its number. Checkpoints and joining replace them.
+    """
+    check_indexed(loader.dataset)
+    number, generator = len(accelerator._dataloaders), getattr(get_sampler(loader), "generator", None)
+    given = accelerator.dataloader_config.data_seed
+    seeds.setdefault(number, (generator or torch).initial_seed() if given is None else given)
+    dealt: Any = deal_batches(
+        lambda: accelerator.prepare(loader),
+        accelerator,
+        config,
+        lambda: seeds[number],
+        lambda: dealt.iteration,
+    )
+    if dealt is None:
+        raise DataError(
+            "plugin.shard() was given a loader that is prepared already, or dispatches or has no batches",
+            "expected a DataLoader with a batch size or a batch sampler, and dispatch_batches off",
+            "call it before accelerator.prepare(), or pass it the data set instead",
+        )
+    return dealt
+
+
+class _Seeds:
+    """The seeds of the data's order, as state that a joining host receives."""
+
+    def __init__(self, seeds: dict[int, int]) -> None:
+        self.state_dict, self.load_state_dict = seeds.copy, seeds.update
+
+
 def steps(
-    handler: ElasticHandler, accelerator: Accelerator, total: int, start: int, same: Mapping[str, object]
+    handler: ElasticHandler,
+    accelerator: Accelerator,
+    total: int,
+    start: int,
+    same: Mapping[str, object],
+    seeds: dict[int, int],
 ) -> Iterator[int]:
     """Join the run, and yield the steps that remain of it."""
     objects: dict[str, Any] = {f"scheduler {k}": held for k, held in enumerate(accelerator._schedulers)}
     objects |= {f"registered object {k}": held for k, held in enumerate(accelerator._custom_objects)}
+    objects["the order of the data"] = _Seeds(seeds)
     if accelerator.scaler is not None:
         objects["the loss scaler"] = accelerator.scaler
     accelerator.step = 0  # counts micro-batches, and a host may have been left behind among them

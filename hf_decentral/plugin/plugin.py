@@ -23,6 +23,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import LoopPreemption
@@ -41,6 +42,7 @@ from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.optimizers import algorithms, table
 from hf_decentral.plugin import elastic, launch
 from hf_decentral.plugin.auto import Auto
+from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.report import RunReport, log_to_trackers
 from hf_decentral.plugin.settings import ALLREDUCE, AUTO, Given, Settings, resolve, then_allreduce
 from hf_decentral.plugin.wrapping import Wrapping
@@ -185,7 +187,7 @@ class DecentralizedPlugin:
             return
         hosts = self.settings.hosts and launch.host_numbers(self.settings.hosts, dist.get_world_size())
         own = {"the topology": self.topology, "the averaging": self.averaging, "the hosts": hosts}
-        gather = gather_world if self._accelerator is None else self.gather
+        gather = gather_world if self._accelerator is None else self.handler.gather
         calls, every = zip(*gather(("the start of training", own)), strict=True)  # tagged like the Trainer's
         check_same("what to do next", calls)
         for subject in own:
@@ -395,8 +397,13 @@ class DecentralizedPlugin:
         return bool(self.accelerator.is_main_process) and (self.elastic is None or self.elastic.publishes)
 
     def shard(self, dataset: Any) -> Any:
-        """Return this slot's rows of a training dataset; without a lighthouse, the dataset itself."""
+        """Return this slot's share of a training DataLoader or data set; without a lighthouse, all of it.
+
+        Prefer a loader, before ``prepare``: its batches are dealt after its sampler, as under DDP.
+        """
         run, self._sharded = self.settings, True
+        if isinstance(dataset, DataLoader) and self.elastic is not None:
+            return elastic.deal_loader(dataset, self.accelerator, self.elastic.elastic, self.progress.seeds)
         return shard(dataset, run.slot or 0, run.slots) if run.slots else dataset
 
     def steps(
@@ -418,7 +425,9 @@ class DecentralizedPlugin:
         start = self.progress.first_step(start, total, self.accelerator.is_main_process)
         steps: Iterable[int] = range(start, total)
         if self.elastic is not None:
-            steps = elastic.steps(self.elastic, self.accelerator, total, start, same or {})
+            steps = elastic.steps(
+                self.elastic, self.accelerator, total, start, same or {}, self.progress.seeds
+            )
         yield from self.progress.count(steps, [held.optimizer for held in self.accelerator._optimizers])
         self.unite()
 
@@ -427,7 +436,7 @@ class DecentralizedPlugin:
     ) -> Iterator[tuple[int, list[Any]]]:
         """Yield each of :meth:`steps` with its micro-batches, over as many epochs of a loader as needed."""
         if self.elastic is not None and not self._sharded:
-            launch.warn_once("plugin.shard(dataset) was not called, so all hosts may read the same rows.")
+            launch.warn_once("plugin.shard(loader) was not called, so all hosts may read the same rows.")
         steps = self.steps(total, start, same)
         number = next((k for k, held in enumerate(self.accelerator._dataloaders) if held is loader), -1)
         first_seed = partial(self.progress.seeds.setdefault, number)
@@ -452,20 +461,20 @@ class DecentralizedPlugin:
             self.elastic.save = self._preemption.saver(save)
 
     def gather(self, value: Any) -> list[Any]:
-        """The value of every process, in the order of workers; tensors arrive on the CPU. Collective.
+        """Return the value of every process, by pickle; tensors arrive on the CPU. Collective.
 
         Raises:
-            MismatchError: a value that only pickle could send.
+            MismatchError: a value that cannot be pickled.
             PeerLost: a worker did not answer within the deadline.
         """
-        return self.handler.gather(value)
+        return gather_objects(value, self.handler.gather)
 
     def mean(self, value: float) -> float:
         """Return the mean of a number over all processes, bitwise equal on all. Collective.
 
         With a lighthouse it includes the other live hosts only inside :meth:`steps`.
         """
-        mean = fmean(self.gather(float(value)))
+        mean = fmean(self.handler.gather(float(value)))
         return mean if self.elastic is None else self.elastic.mean(mean)
 
     def naming(self) -> AbstractContextManager[None]:

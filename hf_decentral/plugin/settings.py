@@ -61,7 +61,7 @@ class Settings:
         lighthouse: ``HOST:PORT`` of ``hf-decentral lighthouse``, with which training survives lost hosts.
         slot: with a lighthouse, the number of this host, from 0.
         slots: with a lighthouse, the number of hosts.
-        join_timeout: with a lighthouse, seconds to wait for a majority or the training state; None: 1800.
+        join_timeout: with a lighthouse, seconds to wait for a majority or a host that compiles; None: 1800.
     """
 
     topology: str = "aer"

@@ -91,7 +91,7 @@ class DecentralizedArguments:
     slot: int | None = option("With a lighthouse, the number of this host, from 0.")
     slots: int | None = option("With a lighthouse, the number of hosts.")
     join_timeout: float | None = option(
-        "With a lighthouse, seconds to wait for a majority or for the training state. Default: 1800."
+        "With a lighthouse, seconds to wait for a majority or for a host that compiles. Default: 1800."
     )
 
     def __post_init__(self) -> None:

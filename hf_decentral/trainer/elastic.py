@@ -8,9 +8,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 from transformers.trainer import TRAINING_ARGS_NAME
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
+from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.configs import digest
 from hf_decentral.elastic.data import check_indexed, describe_rows, shard
 from hf_decentral.elastic.dealing import deal_batches
@@ -24,7 +26,7 @@ Method = Callable[..., Any]
 _WRAPPED = (
     *("train", "_run_epoch", "get_batch_samples", "_load_rng_state", "_finalize_training"),
     *("_init_training_state", "evaluate", "predict", "save_model", "is_world_process_zero"),
-    "get_train_dataloader",
+    *("get_train_dataloader", "training_step"),
 )
 _UNSUPPORTED = {
     "load_best_model_at_end": "the best checkpoint may lie on a host that was lost",
@@ -34,22 +36,28 @@ _UNSUPPORTED = {
 _SAME_ARGUMENTS = (
     *("learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "max_grad_norm"),
     *("per_device_train_batch_size", "gradient_accumulation_steps", "label_smoothing_factor"),
+    "average_tokens_across_devices",
     *("eval_strategy", "eval_steps", "eval_delay", "metric_for_best_model", "greater_is_better"),
 )
 _PROGRESS = ("global_step", "epoch", "log_history", "best_metric", "total_flos", "num_input_tokens_seen")
 _trained_in: set[str] = set()  # folders whose earlier results are this process's own
 
 
-class _SharedMetric(TrainerCallback):
-    """Hosts evaluate apart, but early stopping and plateau schedules must decide alike on all."""
+class _HostAgreement(TrainerCallback):
+    """Keeps hosts in agreement where each acts alone: at evaluations and checkpoints."""
 
     def __init__(self, handler: ElasticHandler, all_evaluate: Callable[[], bool]) -> None:
         self._handler, self._all_evaluate = handler, all_evaluate
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
+        """Share the metric, so that early stopping and plateau schedules decide alike."""
         name = f"eval_{str(args.metric_for_best_model).removeprefix('eval_')}"
         if self._handler.joined and name in metrics and self._all_evaluate():
             metrics[name] = self._handler.mean(float(metrics[name]))
+
+    def on_save(self, *_: Any, **__: Any) -> None:
+        """Compare the hosts' weights in the next step."""
+        self._handler.request_replica_check()
 
 
 class ElasticTraining:
@@ -65,7 +73,7 @@ class ElasticTraining:
         self._resume: Any = None
         self._saved = self._epoch = 0
         self._rows: dict[str, str] = {}
-        trainer.callback_handler.callbacks.insert(0, _SharedMetric(handler, self._all_evaluate))
+        trainer.callback_handler.callbacks.insert(0, _HostAgreement(handler, self._all_evaluate))
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
@@ -99,12 +107,12 @@ class ElasticTraining:
         """Return this slot's share of the batches that DDP would read."""
         trainer, config = self._trainer, self._handler.elastic
         seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
-        loader = deal_batches(build, trainer.accelerator, config, seed, lambda: self._epoch)
+        loader = deal_batches(build, trainer.accelerator, config, lambda: seed, lambda: self._epoch)
         if loader is not None:
             return loader
         logger.warning(
             "The training loader is not one that Accelerate shards, so slot %d reads one in %d rows of "
-            "train_dataset. Shuffle the data set if its rows are in a regular order.",
+            "train_dataset, chosen before its sampler runs.",
             *(config.slot, config.slots),
         )
         whole = trainer.train_dataset
@@ -179,8 +187,23 @@ class ElasticTraining:
         return max(complete(own), default=int(has_model))
 
     def _get_batch_samples(self, get: Method, *args: Any, **kwargs: Any) -> Any:
-        self._handler.begin_step(self._trainer.state.global_step)
-        return get(*args, **kwargs)
+        """Normalize the loss by the tokens of all hosts, as under DDP."""
+        trainer, handler = self._trainer, self._handler
+        handler.begin_step(trainer.state.global_step)
+        batches, tokens = get(*args, **kwargs)
+        counts = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
+        if isinstance(handler, ElasticAllReduce) and counts and trainer.args.average_tokens_across_devices:
+            # The mean, since the Trainer multiplies the loss only by the processes of its own host.
+            mean = handler.average_token_count(0.0 if tokens is None else float(tokens))
+            tokens = None if tokens is None else torch.tensor(mean, device=trainer.args.device)
+        return batches, tokens
+
+    def _training_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
+        """Log the mean loss of all hosts, as under DDP."""
+        if not isinstance(handler := self._handler, ElasticAllReduce):
+            return step(*args, **kwargs)
+        handler.loss_offset = 0.0
+        return step(*args, **kwargs) + handler.loss_offset
 
     def _load_rng_state(self, load: Method, checkpoint: str | None) -> None:
         """Joining seeds the random numbers by slot and step."""

@@ -69,6 +69,11 @@ def _stream(device: int, lane: int | None) -> torch.cuda.Stream:
     return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
 
+def side_stream(device: torch.device) -> torch.cuda.Stream:
+    """Return the stream on which a GPU exchanges with the hosts of a lighthouse."""
+    return _stream(device.index or 0, 0)
+
+
 def on_gossip_stream() -> bool:
     """Return whether the current CUDA stream is gossip's side stream."""
     return bool(torch.cuda.current_stream() == _stream(torch.cuda.current_device(), None))

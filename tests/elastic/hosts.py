@@ -41,5 +41,6 @@ def as_under_torchrun():
 def run(count, function, *args):
     """Return what ``function(rank, store, *args)`` returned on each host; None for one that was killed."""
     outcomes = processes.outcomes(count, _host, function, args, timeout=280)
-    assert not "".join(outcome.error for outcome in outcomes)
+    errors = "".join(outcome.error for outcome in outcomes)
+    assert not errors, errors
     return [outcome.value for outcome in outcomes]

@@ -7,8 +7,12 @@ import logging
 import os
 import time
 import weakref
+from collections import defaultdict
+from contextlib import ExitStack
+from itertools import count
 from logging.handlers import BufferingHandler
 from pathlib import Path
+from types import MappingProxyType
 
 import psutil
 import pytest
@@ -16,10 +20,12 @@ import torch
 from torch import nn
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.elastic.lighthouse import serve
 from hf_decentral.engine.all_reduce import CODES
 from hf_decentral.errors import MismatchError, PeerLost
 from hf_decentral.trainer.residuals import KeptResiduals
-from hf_decentral.transport import lost
+from hf_decentral.transport import lost, messages
+from tests.elastic import hosts
 from tests.plugin.loops import accelerator
 from tests.processes import outcomes, run
 from tests.trainer import runs
@@ -35,16 +41,30 @@ HANDLERS = {
     "quantized": {"topology": "allreduce", "averaging": CODE},
     "switch": {"topology": SWITCH, "averaging": CODE},
 }
+ELASTIC = ("gossip", "allreduce", "quantized")
 
 
 class Loop:
     """An Accelerate loop with a loss scale, on matrices large enough to have residuals."""
 
+    def __new__(cls, how, optimizers=1):
+        return super().__new__(ElasticLoop if "slot" in how else cls)
+
     def __init__(self, how, optimizers=1):
         self.accelerator = accelerator()
         self.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
-        self.plugin = DecentralizedPlugin(**how, hosts="1,1", comm_timeout=60).attach(self.accelerator)
+        self.rank = how.get("slot", self.accelerator.process_index)
+        self.plugin = DecentralizedPlugin(**how, **self.cluster(), comm_timeout=60).attach(self.accelerator)
         self.prepare(optimizers)
+
+    def cluster(self):
+        return {"hosts": "1,1"}
+
+    def steps(self, steps):
+        return steps
+
+    def gather(self, value):
+        return self.plugin.gather(value)
 
     def prepare(self, optimizers=1, buffer=None):
         net = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32))
@@ -54,8 +74,8 @@ class Loop:
 
     def train(self, steps, overflows=()):
         """Optimizer k steps in every k-th step; worker 1 overflows in the given ones."""
-        rank = self.accelerator.process_index
-        for step in steps:
+        rank = self.rank
+        for step in self.steps(steps):
             x = torch.randn(4, 32, generator=torch.Generator().manual_seed(2 * step + rank))
             factor = torch.inf if rank == 1 and step in overflows else 1.0
             self.accelerator.backward(factor * (self.model(x) - x).square().mean())
@@ -66,11 +86,39 @@ class Loop:
         return weights(self.model)
 
     def replicas_are_equal(self):
-        return torch.equal(*self.plugin.gather(weights(self.model)))
+        return torch.equal(*self.gather(weights(self.model)))
+
+
+class ElasticLoop(Loop):
+    """The same loop on two hosts that meet at a lighthouse of their own."""
+
+    store, previous, keys = None, ExitStack(), count()
+
+    def cluster(self):
+        self.gather(None)  # both hosts are done with the previous loop
+        self.previous.close()
+        own = None if self.rank else self.previous.enter_context(serve("127.0.0.1:0", heartbeat_timeout=8))
+        self.previous.callback(lambda: self.plugin.handler.close())
+        return {"lighthouse": self.gather(own)[0], "slots": 2}
+
+    def steps(self, steps):
+        if not self.plugin.handler.joined:
+            self._run = self.plugin.steps(1000, start=steps[0])
+        return (step for step, _ in zip(steps, self._run, strict=False))
+
+    def gather(self, value):
+        key = next(self.keys)
+        self.store.set(f"{key} of {self.rank}", messages.encode(value))
+        return [messages.decode(self.store.get(f"{key} of {rank}")) for rank in range(2)]
 
 
 def gossips(how):
     return how["topology"] == "ring"
+
+
+def repairs(how):
+    """Plain All-Reduce without a lighthouse is left to torch."""
+    return not gossips(how) and how != HANDLERS["allreduce"]
 
 
 def exact_resume_without_a_shared_disk(rank, how):
@@ -107,7 +155,10 @@ def skipped_steps(rank, how):
         before = loop.train(range(4), overflows)
         assert not loop.accelerator.optimizer_step_was_skipped
         skipped = torch.equal(loop.train([4], overflows=[4]), before)
-        assert skipped == loop.accelerator.optimizer_step_was_skipped == (not gossips(how))
+        if "slot" in how and gossips(how):  # only the host that overflowed skips, and it still averages
+            assert loop.accelerator.optimizer_step_was_skipped == (rank == 1)
+        else:
+            assert skipped == loop.accelerator.optimizer_step_was_skipped == (not gossips(how))
         assert loop.train([5]).isfinite().all() and not loop.accelerator.optimizer_step_was_skipped
         assert loop.replicas_are_equal() != gossips(how)
 
@@ -128,6 +179,51 @@ def drift_is_reported_at_a_checkpoint(rank, how):
     loop.accelerator.save_state("drifted")
     warned = any("processes [1] differ" in record.getMessage() for record in log.buffer)
     assert warned == (rank == 0 and not gossips(how))
+    loop.train([3])
+    assert loop.replicas_are_equal() == repairs(how)
+
+
+def drift_is_repaired_and_named(rank, how):
+    loop, log = Loop(how), BufferingHandler(100)
+    logging.getLogger("hf_decentral.engine.replicas").addHandler(log)
+    loop.train(range(3))
+    dict(loop.accelerator.unwrap_model(loop.model).named_parameters())["1.bias"].data[0] += rank
+    loop.train(range(3, 13))
+    assert loop.replicas_are_equal() == repairs(how)
+    if rank == 0 and repairs(how):
+        (warning,) = (record.getMessage() for record in log.buffer)
+        assert "[1]" in warning and "1.bias" in warning
+
+
+def the_mean_model_has_the_mean_buffers(rank, how):
+    loop = Loop(how)
+    loop.accelerator.free_memory()
+    loop.prepare(buffer=torch.zeros(1))
+    buffer = loop.accelerator.unwrap_model(loop.model).buffer
+    loop.train([0])
+    buffer.fill_(rank + 1)
+    loop.train([1])
+    own = buffer.item()
+    with loop.plugin.averaged(loop.model):
+        assert buffer.item() == (1 if how["topology"] == "allreduce" else 1.5)  # DDP's is the first worker's
+    assert buffer.item() == own
+
+
+class Own:
+    def __init__(self, tensor):
+        self.tensor = tensor
+
+
+def a_scripts_own_objects_are_gathered(rank, how):
+    gather = Loop(how).plugin.gather
+    own = Own(torch.arange(4.0, requires_grad=True)[rank::2] * 1), defaultdict(list, {rank: [1]})
+    for worker, (held, lists) in enumerate(gather(own)):
+        assert held.tensor.tolist() == [worker, worker + 2] and not held.tensor.requires_grad
+        assert lists["new"] == [] and lists[worker] == [1]
+    assert repr(gather(KeyError("k") if rank else None)) == "[None, KeyError('k')]"
+    assert gather(MappingProxyType({"a": rank})) == [{"a": 0}, {"a": 1}]
+    with pytest.raises(MismatchError, match="function"):
+        gather(rank and (lambda: None))
 
 
 def pickling(rank, how):
@@ -250,6 +346,9 @@ CONTRACT = [
     skipped_steps,
     optimizers_at_different_rates,
     drift_is_reported_at_a_checkpoint,
+    drift_is_repaired_and_named,
+    the_mean_model_has_the_mean_buffers,
+    a_scripts_own_objects_are_gathered,
     pickling,
     repeated_loops,
     repeated_trials,
@@ -272,6 +371,54 @@ def check_contract(rank, folder, name):
 def test_contract(tmp_path, name):
     ended = outcomes(2, check_contract, str(tmp_path), name, timeout=300)
     assert [outcome.exit_code for outcome in ended] == [0, 0], "\n".join(outcome.error for outcome in ended)
+
+
+def a_checkpoint_of_one_host_makes_all_compare_their_weights(rank, how):
+    loop = Loop(how)
+    loop.train(range(2))
+    if rank == 1:
+        next(loop.model.parameters()).data[0, 0] += 1
+        loop.accelerator.save_state("drifted")
+    loop.train([2])
+    assert loop.replicas_are_equal() == repairs(how)
+
+
+def a_host_without_a_checkpoint_resumes_from_the_others(rank, how):
+    loop = Loop(how)
+    saved = loop.gather(loop.train(range(3)))[1]
+    loop.accelerator.save_state("last")
+    loop = Loop(how)
+    if rank == 1:
+        loop.accelerator.load_state("last")
+    steps = loop.plugin.steps(9)
+    assert next(steps) == 3 and torch.equal(weights(loop.model), saved)
+
+
+# Faults, and what the Trainer adds to a loop, are the subject of tests/elastic.
+ELASTIC_CONTRACT = [
+    a_host_without_a_checkpoint_resumes_from_the_others,
+    skipped_steps,
+    optimizers_at_different_rates,
+    a_checkpoint_of_one_host_makes_all_compare_their_weights,
+    drift_is_repaired_and_named,
+    the_mean_model_has_the_mean_buffers,
+    pickling,
+]
+
+
+def check_elastic_contract(rank, store, folder, name):
+    ElasticLoop.store = store
+    Path(folder, str(rank)).mkdir()
+    os.chdir(Path(folder, str(rank)))
+    for clause in ELASTIC_CONTRACT:
+        clause(rank, {**HANDLERS[name], "slot": rank})
+    store.set(f"{rank} ended", "")
+    store.wait(["0 ended", "1 ended"])
+
+
+@pytest.mark.parametrize("name", ELASTIC)
+def test_contract_with_a_lighthouse(tmp_path, name):
+    hosts.run(2, check_elastic_contract, str(tmp_path), name)
 
 
 def resumed_without_a_manifest(rank, folder):

@@ -1,0 +1,141 @@
+"""One attempt to average the gradients over a group of hosts, in chunks that leave during backward."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import accumulate
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from hf_decentral.elastic.group import Group, Job, Tag, mean_steps, plain_piece_size
+from hf_decentral.engine.all_reduce import CODES, WORTH_COMPILING
+from hf_decentral.engine.reduction import Reduction
+from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps
+
+
+class HostNote(NamedTuple):
+    """What a host sends beside its gradients."""
+
+    learning_rate: float
+    loss: float
+    wants_check: float
+
+
+class GradientMean:
+    """Reduces copies of the gradients on one group. The originals stay intact for another attempt.
+
+    Quantization residuals end with the group: after a failed exchange they would count a gradient twice.
+
+    Attributes:
+        means: flat, by name; valid when the jobs of :meth:`finish` are done.
+        used: for each of them, whether any host had a gradient.
+        notes: what each host passed to :meth:`finish`.
+        stale: a gradient changed after it was offered, so this attempt is void.
+    """
+
+    def __init__(self, group: Group, params: Mapping[str, Tensor], averaging: str, fuse: bool) -> None:
+        self.group, self._params = group, dict(reversed(list(params.items())))
+        sizes = [p.numel() for p in self._params.values()]
+        flat = next(iter(params.values())).new_empty(sum(sizes), dtype=torch.float32)
+        self.means = dict(zip(self._params, torch.split(flat, sizes), strict=True))
+        self.used: list[bool] = []
+        self.notes: list[HostNote] = []
+        self.stale, self._flat = False, flat
+        self._reduction: Reduction | None = None
+        self._pieces: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
+        if averaging in CODES and group.size > 1:
+            self._cut_quantized(CODES[averaging], flat.device, fuse and len(flat) >= WORTH_COMPILING)
+        else:
+            self._cut_plain(flat, sizes, torch.bfloat16 if averaging == "bf16" else flat.dtype)
+        self._reset()
+
+    def _cut_quantized(self, bits: int, device: torch.device, fuse: bool) -> None:
+        shapes = {name: list(p.shape) or [1] for name, p in self._params.items()}
+        reduction = self._reduction = Reduction(
+            shapes, bits, Position(self.group.rank, self.group.size), device
+        )
+        if fuse:
+            reduction.fuse()
+        for piece in reduction.pieces:
+            self._pieces.append(([p.name for p in piece.parts], partial(reduction.steps, piece, self.means)))
+        order = {name: index for index, name in enumerate(shapes)}
+        self._pieces.sort(key=lambda piece: max(order[name] for name in piece[0]))
+
+    def _cut_plain(self, flat: Tensor, sizes: list[int], wire: torch.dtype) -> None:
+        names, ends, size = list(self.means), list(accumulate(sizes)), plain_piece_size(flat, self.group.size)
+        for start in range(0, len(flat), size):
+            inside = names[bisect_left(ends, start + 1) : bisect_left(ends, start + size) + 1]
+            self._pieces.append(
+                (inside, partial(mean_steps, flat[start : start + size], self.group.size, wire))
+            )
+
+    def _reset(self) -> None:
+        self._unsent = deque(self._pieces)
+        self._offered: set[str] = set()
+        self._uncopied: list[tuple[str, Tensor | None, Job | None]] = []
+        self._jobs: list[Job] = []
+
+    def offer(self, name: str, gradient: Tensor | None, ready: Job | None = None) -> None:
+        """Take a gradient, final once ``ready`` returns, and send the pieces that it completes."""
+        self.stale |= name in self._offered
+        if self.stale:
+            return
+        self._offered.add(name)
+        if self._reduction is not None and gradient is not None:
+            self._reduction.warn_if_masked(name, self._params[name], gradient)
+        self._uncopied.append((name, gradient, ready))
+        # In a fixed order, since hosts may use different parameters.
+        while self._unsent and self._offered.issuperset(self._unsent[0][0]):
+            steps = self._after_copying(self._uncopied, self._unsent.popleft()[1]())
+            self._jobs.append(self.group.reduce(steps, Tag.GRADIENTS, self._flat))
+            self._uncopied = []
+
+    def _after_copying(self, gradients: list[tuple[str, Tensor | None, Job | None]], steps: Steps) -> Steps:
+        for name, gradient, ready in gradients:
+            if ready is not None:
+                ready()
+            if gradient is None:
+                self.means[name].zero_()
+            else:
+                self.means[name].view_as(gradient).copy_(gradient)
+        yield from steps
+
+    def finish(self, note: HostNote) -> list[Job]:
+        """Send what backward has not offered, and return all jobs of this step."""
+        for name, p in self._params.items():
+            if name not in self._offered:
+                self.offer(name, p.grad)
+        used = torch.tensor(
+            [[*note, *(p.grad is not None for p in self._params.values())]], dtype=torch.float32, device="cpu"
+        )
+        jobs = [*self._jobs, self.group.reduce(self._gather_used(used), Tag.GRADIENTS)]
+        self._reset()
+        return jobs
+
+    def _gather_used(self, own: Tensor) -> Steps:
+        received = yield Exchange(Hop.GATHER, own)
+        fields = len(HostNote._fields)
+        self.notes = [HostNote(*row) for row in received[:, :fields].tolist()]
+        self.used = received[:, fields:].any(0).tolist()
+
+    @torch.no_grad()
+    def apply(self) -> list[str]:
+        """Replace the gradients by their means, and return the names of those that exist."""
+        if self._reduction is not None:
+            self._reduction.end_step(self._reduction.checksum)
+        names = [name for name, used in zip(self.means, self.used, strict=True) if used]
+        for name in names:
+            dense_gradient(self._params[name]).copy_(self.means[name].view_as(self._params[name]))
+        return names
+
+
+def dense_gradient(p: Tensor) -> Tensor:
+    """Return a parameter's gradient, after setting a missing one to zero."""
+    if p.grad is None:
+        p.grad = torch.zeros_like(p)
+    return p.grad

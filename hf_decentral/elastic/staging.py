@@ -1,0 +1,58 @@
+"""Move tensors between a GPU and the CPU memory that gloo needs, without holding up the computation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from hf_decentral.transport.background import side_stream
+
+
+class Staging:
+    """Runs a background thread's GPU work on a side stream, through pinned memory. On CPUs it does nothing.
+
+    Create it on the thread that queued the inputs. Only the background thread ever waits for the GPU.
+    """
+
+    def __init__(self, like: Tensor | None) -> None:
+        self._device = torch.device("cpu") if like is None else like.device
+        on_gpu = like is not None and like.is_cuda
+        self._stream = side_stream(self._device) if on_gpu else None
+        self._inputs = torch.cuda.current_stream(self._device).record_event() if on_gpu else None
+
+    @contextmanager
+    def on_side_stream(self) -> Iterator[None]:
+        """Run work once the inputs are ready. At the end it is complete, so any stream may use it."""
+        if self._inputs is None:
+            yield
+            return
+        # Not wait_event: the stream would hold back the later stages of earlier chunks.
+        self._inputs.synchronize()
+        with torch.cuda.stream(self._stream):
+            try:
+                yield
+            finally:
+                self._wait()
+
+    def _wait(self) -> None:
+        if self._stream is not None:
+            self._stream.record_event().synchronize()
+
+    def empty(self, *shape: int, dtype: torch.dtype) -> Tensor:
+        """Return a CPU buffer. torch caches pinned memory, so steady steps allocate none."""
+        return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=self._stream is not None)
+
+    def to_cpu(self, tensor: Tensor) -> Tensor:
+        """Return a contiguous CPU tensor that can be sent at once."""
+        if self._stream is None:
+            return tensor.cpu().contiguous()
+        staged = self.empty(*tensor.shape, dtype=tensor.dtype).copy_(tensor, non_blocking=True)
+        self._wait()
+        return staged
+
+    def to_device(self, tensor: Tensor) -> Tensor:
+        """Return a received tensor on the device."""
+        return tensor.to(self._device, non_blocking=self._stream is not None)
