@@ -22,7 +22,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 
 from hf_decentral.checkpoint.signals import DeferredSignals, protect_loader_workers
-from hf_decentral.engine import consensus, stopping
+from hf_decentral.engine import last_round, stopping
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
 from hf_decentral.transport.lost import cause_of
@@ -30,6 +30,7 @@ from hf_decentral.transport.lost import cause_of
 logger = logging.getLogger(__name__)
 _POLL_SECONDS = 0.25
 _ANSWER_SECONDS = 20.0  # threads answer during a step, however long it is; torchrun kills after 30 s
+_WAIT_SECONDS = 1.0  # a step that has waited less for its exchange is not interrupted
 _NEVER = -1  # the answer of a process that has left its training loop
 
 
@@ -39,6 +40,12 @@ class Preempted(SystemExit):
 
 class Interrupted(Preempted, KeyboardInterrupt):
     """The signal was Ctrl-C; ``except KeyboardInterrupt`` catches this too."""
+
+
+def _patience_seconds() -> float:
+    """Return how long after a signal steps still wait for their exchanges: a third of the grace period."""
+    given = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "")
+    return (int(given) if given.isdecimal() else 30) / 3
 
 
 def _gather(value: Any) -> list[Any]:
@@ -62,6 +69,7 @@ class Preemption:
         self._key, self._size = f"hf_decentral/stop/{tokens[0]}", len(tokens)
         self._rank = dist.get_rank() if self._size > 1 else 0
         self._lock, self._wake, self._decided = threading.Lock(), threading.Event(), threading.Event()
+        self._ending = threading.Event()
         self._step, self._stop_step = 0, _NEVER
         self._answered = self.closed = False
         self._cause: tuple[int, int] | None = None  # rank and signal
@@ -72,7 +80,7 @@ class Preemption:
         self.signals.received, Preemption._postponed = self.signals.received or Preemption._postponed, 0
         if self._size > 1:
             store = dist.distributed_c10d._get_default_store()
-            self._thread = threading.Thread(target=self._watch, args=(store,), name="preemption", daemon=True)
+            self._thread = threading.Thread(target=self._run, args=(store,), name="preemption", daemon=True)
             self._thread.start()
         Preemption._latest = self
         stopping.watch(lambda: self._answered or bool(self.signals.received))
@@ -106,8 +114,9 @@ class Preemption:
     def save_and_exit(self, save: Callable[[], object]) -> NoReturn:
         """Call ``save``, which may return its folder, and raise :class:`Preempted`. Collective."""
         rank, number = self._cause or (self._rank, signal.SIGTERM)
+        self._ending.set()
         try:
-            consensus.release_started(_gather)
+            last_round.settle(_gather)
             with stopping.saving():
                 folder = save()
             if self._rank == 0:
@@ -132,7 +141,15 @@ class Preemption:
         self.signals.close()
         if self._thread is not None:
             self._wake.set()
+            self._ending.set()
             self._thread.join(_ANSWER_SECONDS)
+
+    def _run(self, store: Any) -> None:
+        """Agree on the last step; then see that a slow exchange does not keep this process from it."""
+        self._watch(store)
+        if self._stop_step != _NEVER and not self._ending.wait(_patience_seconds()):
+            while not self._ending.wait(_POLL_SECONDS):
+                last_round.interrupt_waits(_WAIT_SECONDS)
 
     def _watch(self, store: Any) -> None:
         try:

@@ -161,7 +161,7 @@ def restart(accelerator: Accelerator, handles: list[Gossip], weights: list[State
         fresh = {"state": {}, "param_groups": values["param_groups"]}
         rounds = values.get(STATE_KEY)
         if rounds is not None:
-            fresh[STATE_KEY] = {**rounds, "states": [{} for _ in rounds["states"]], "combined": False}
+            fresh[STATE_KEY] = {**rounds, "states": [{} for _ in rounds["states"] or ()], "combined": False}
         optimizer.load_state_dict(fresh)
 
 

@@ -324,7 +324,7 @@ def _end() -> None:
         handle.transport.hurry(_PATIENCE_SECONDS)
     for handle in handles:
         try:
-            if not any(bucket.held for bucket in handle._under_way.values()):  # as a signal leaves them
+            if not any(bucket.held for bucket in handle._buckets or ()):  # as a signal leaves them
                 handle.finish()
             handle.transport.close(handle.step)
         except DecentralizedError as error:

@@ -425,6 +425,11 @@ class Buckets(list[Bucket]):
         together = cut(params, max(1, stack), megabytes, mates)
         super().__init__(Bucket(tied, stack, mates) for tied in together)
 
+    def release(self) -> None:
+        """Send all that was held, before any of it is awaited."""
+        for bucket in self:
+            bucket.release()
+
     def fits(self, params: Sequence[Tensor]) -> bool:
         """True while the same parameters with the same shapes, dtypes and ties are to be exchanged."""
         if [id(p) for p in params] != [id(p) for p in self.params]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import count, zip_longest
@@ -41,13 +41,9 @@ def alive() -> list[Any]:
     return sorted(_alive, key=_alive.__getitem__)
 
 
-def release_started(gather: Callable[[Any], list[Any]]) -> None:
-    """Send the held rounds that another worker has started: they would never end. Collective."""
-    buckets = {(_alive[handle], k): b for handle in alive() for k, b in handle._under_way.items()}
-    started = set().union(*gather({key for key, bucket in buckets.items() if not bucket.held}))
-    for key, bucket in buckets.items():
-        if key in started:
-            bucket.release()
+def numbered() -> dict[int, Any]:
+    """Return all handles, oldest first, by a number that is the same on every worker."""
+    return {_alive[handle]: handle for handle in alive()}
 
 
 def distance(buckets: Iterable[Bucket], transport: Transport) -> float:

@@ -21,7 +21,8 @@ from hf_decentral.engine.memories import Memories
 from hf_decentral.engine.plan import Order, Plan, too_many_in_flight
 from hf_decentral.engine.schedule import Schedule
 from hf_decentral.engine.sharing import reshard, sharing
-from hf_decentral.errors import ParameterError, PeerLost, wrong_checkpoint
+from hf_decentral.engine.waiting import Waiting
+from hf_decentral.errors import ParameterError, wrong_checkpoint
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.transport import Transport
@@ -41,7 +42,7 @@ class Phase(Enum):
     COMBINED = "it is done, the local step is next"
 
 
-class Gossip:
+class Gossip(Waiting):
     """What stands behind ``gossip(optimizer)``. Each step of the optimizer is
 
     1. finish: wait for the exchange that began one step ago,
@@ -76,7 +77,6 @@ class Gossip:
         self.skipped = 0
         self.overflowed = False
         self.loss: Tensor | None = None
-        self.lost: PeerLost | None = None
         self.named: nn.Module | None = None
         self._rates = Rates(optimizer)
         self._wire = Wire(transport, name, plan.bucket_mb)
@@ -136,17 +136,11 @@ class Gossip:
         Raises:
             PeerLost: a neighbour sent nothing within the deadline.
         """
-        self._release()
+        self._await(self._buckets or ())
         with self._failing():
             for bucket in self._buckets or ():
                 bucket.finish()
             self._schedule.settle()
-
-    def _release(self) -> None:
-        """Send all that a signal held back, before any of it is awaited."""
-        with self._failing():
-            for bucket in self._buckets or ():
-                bucket.release()
 
     @torch.no_grad()
     def combine(self) -> None:
@@ -166,10 +160,13 @@ class Gossip:
     def _land(self) -> None:
         """Apply the exchanges that are due in this step."""
         reshard(self._shared)
-        self._release()
+        due = [
+            b for b in self._buckets or () if b.begun is not None and self.step >= b.begun + self.plan.late_by
+        ]
+        self._await(due)
         with self._failing():
             for bucket, state in zip(self._buckets or (), self._memories.states, strict=True):
-                if bucket.begun is not None and self.step >= bucket.begun + self.plan.late_by:
+                if bucket.begun is not None and bucket in due:
                     bucket.combine(state, self.plan.method.land)
             self._schedule.read()
 
@@ -198,7 +195,7 @@ class Gossip:
         with self._failing():
             if self.plan.method.informed and self.loss is not None:
                 self.loss = consensus.mean_inside(self.loss, self.transport)
-            for number, bucket in enumerate(buckets):
+            for number, bucket in enumerate(buckets if self.gave_up is None else ()):
                 self._begin(bucket, number, step)
             self._schedule.look([bucket.x for bucket in buckets], step, [bucket.copies for bucket in buckets])
         self.step, self._phase = step, Phase.UNDER_WAY
@@ -230,10 +227,7 @@ class Gossip:
         if plan.method.informed:
             state.local.loss, state.local.rate = self.loss, self._rates.of(bucket, number, step)
         exchange = plan.method(bucket.x, round, state)
-        # After a signal this round is probably for the resumed run, which begins it again. Those methods
-        # and topologies that act on its start cannot wait.
-        eager = plan.method.scales or plan.method.informed or self.topology.least
-        held = stopping.is_requested() and not eager
+        held = stopping.is_requested() and self._can_stop_early  # the resumed run begins it again
         bucket.begin(exchange, self.transport, step, number, plan.method.background, held)
         if plan.method.scales:
             bucket.put(bucket.x)
@@ -274,17 +268,6 @@ class Gossip:
         """Other weights were loaded: what is under way is of those before."""
         if self._phase is Phase.UNDER_WAY:
             self.discard()
-
-    @contextmanager
-    def _failing(self) -> Iterator[None]:
-        """An exchange that failed once is not waited for again: every later wait raises the same error."""
-        if self.lost is not None:
-            raise self.lost
-        try:
-            yield
-        except PeerLost as error:
-            self.lost = error
-            raise
 
     def _fitting(self) -> Buckets:
         """The buckets of what is to be exchanged now.
@@ -393,6 +376,7 @@ class Gossip:
                 "inside averaged() the model holds the consensus, which is put away at its end",
                 "leave the context before you train on",
             )
+        self._check_not_given_up()
         if self._retired:
             raise ParameterError(
                 "step() was called on an optimizer whose parameters another one trains by now",
@@ -410,11 +394,6 @@ class Gossip:
         if self._alone:
             return []
         return trainable(self.optimizer) if self._buckets is None else self._buckets.params
-
-    @property
-    def _under_way(self) -> dict[int, Bucket]:
-        """The buckets whose round has begun, by their number."""
-        return {k: bucket for k, bucket in enumerate(self._buckets or ()) if bucket.begun is not None}
 
     def owns(self, params: set[int]) -> bool:
         """True where one of these parameters (by ``id``) is exchanged here."""
@@ -458,7 +437,7 @@ class Gossip:
             "averaging": self.plan.averaging,
             "bucket_mb": self.plan.bucket_mb,
             "delay": self.plan.delay,
-            "states": self._memories.state(),
+            "states": self._memories.state() if self.gave_up is None else None,  # neighbours may disagree
             "under_way": under_way,
             "skipped": self.skipped,
             **({"replaced": replaced} if (replaced := self._loads.replaced()) else {}),

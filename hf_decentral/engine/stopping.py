@@ -15,6 +15,11 @@ def watch(is_signalled: Callable[[], bool] | None) -> None:
     _is_signalled = is_signalled
 
 
+def is_watched() -> bool:
+    """Return whether a signal would stop this process with a checkpoint."""
+    return _is_signalled is not None
+
+
 def is_requested() -> bool:
     """Return whether this process knows of a signal. Others may not know yet, and more steps may follow."""
     return _is_signalled is not None and _is_signalled()

@@ -27,6 +27,7 @@ from hf_decentral.transport.wire import Send, T
 Waits = Sequence[tuple[tuple[int, ...], Any]]
 """What to wait for: the workers on the other side, and the handle of torch.distributed."""
 
+_SLICE_SECONDS = 0.25
 _LONG_SECONDS = 10.0  # a wait of which the others shall know
 
 
@@ -90,7 +91,10 @@ class Waiter:
         self._refuse_fork()
         began = time.perf_counter()
         try:
-            return result(min(self._left(), threading.TIMEOUT_MAX))
+            while self._left() > _SLICE_SECONDS:  # another thread may call hurry()
+                with suppress(FutureTimeout):
+                    return result(_SLICE_SECONDS)
+            return result(self._left())
         except FutureTimeout as error:
             _, round, peers = min(list(self._present.values()), default=(began, -1, others))
             raise self._notes.explain(peers, round, "this process ends") from error

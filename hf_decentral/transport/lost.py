@@ -29,7 +29,7 @@ _PLACE, _GUESS = re.compile(r"^\[[^\]]*\] "), re.compile(r"\. This is typically 
 # gloo's errors name their source file, but for a deadline that torch keeps.
 _WIRE = re.compile(
     r"gloo[/\\](?:transport|common|rendezvous)|gloo \w+ failed|nccl (?:error|communicator)"
-    r"|operation timed out!|connection (?:closed|reset) by peer",
+    r"|operation timed out!|connection (?:closed|reset) by peer|timeout caused pair closure",
     re.I,
 )
 _LOCAL = re.compile("ncclInvalid|ncclUnhandledCudaError|out of memory")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache, partial
 from itertools import count
@@ -352,6 +354,20 @@ class Processes:
     def hurry(self, seconds: float) -> None:
         """See :meth:`Transport.hurry`. NCCL never makes the host wait."""
         self._waiter.hurry(seconds)
+
+    def interrupt(self) -> None:
+        """Make all exchanges over gloo fail, here and at the neighbours; collective calls keep working.
+
+        Any thread may call it. gloo cannot cancel, but it closes a group's connections when a wait times out.
+        """
+        self.hurry(0.0)  # a wait for a message that is half sent does not notice the closing
+        for members, group in list(self._groups.items()):
+            if self.local[0] in members:
+                # Never free it: at exit its destructor would wait for such a message.
+                ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
+                other = (members.index(self.local[0]) + 1) % len(members)
+                with suppress(RuntimeError):
+                    dist.irecv(torch.zeros(1), None, group, 2**31 - 1, other).wait(timedelta(milliseconds=1))  # type: ignore[union-attr]
 
     def close(self, step: int) -> None:
         """See :meth:`Transport.close`."""

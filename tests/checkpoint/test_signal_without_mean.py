@@ -7,6 +7,7 @@ import socket
 import struct
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import peft
 import psutil
@@ -19,9 +20,12 @@ from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.checkpoint import preemption
 from hf_decentral.checkpoint.folder import is_complete, lacks_mean
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.errors import CheckpointError
+from hf_decentral.errors import CheckpointError, LaunchError
+from hf_decentral.transport import Pending
+from hf_decentral.transport.exchange import alone
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.sharding import take_processors_for_accelerators
@@ -293,6 +297,38 @@ def _loop_alone(rank, root):
 def test_loops_send_no_weights_resume_exactly_and_give_others_the_mean(tmp_path):
     replicas = run(2, _loops, str(tmp_path), timeout=240)[0]
     assert torch.equal(run(1, _loop_alone, str(tmp_path))[0], mean(replicas))
+
+
+def send_nothing(request, *_):
+    """Stand for a link that never delivers to the neighbour."""
+    return Pending(request.round, lambda: None, lambda: alone(request))
+
+
+def _stalled(rank, root):
+    os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"], preemption._WAIT_SECONDS = "0", 0.0
+    for name in ("plain", "coded"):
+        loop, again, folder = Loop(**LOOPS[name]), Loop(**LOOPS[name]), f"{root}/{name}"
+        loop.train([0], folder)
+        (handle,) = loop.plugin.handles
+        handle.finish()
+        with patch.object(handle.transport, "start", send_nothing if rank == 1 else handle.transport.start):
+            loop.train([1], folder)
+            if rank == 1:
+                handle.finish()
+        dist.barrier()
+        signal.raise_signal(signal.SIGTERM)
+        with pytest.raises(Preempted):
+            loop.train(range(2, STEPS), folder)
+        assert handle.gave_up is not None and handle.step == STOP
+        again.accelerator.load_state(folder)
+        assert torch.equal(again.state(), loop.state())
+        assert again.train(range(STOP, STEPS)).isfinite().all() and again.plugin.sent_bytes > 0
+        with pytest.raises(LaunchError):
+            loop.train([STOP])
+
+
+def test_an_exchange_that_does_not_arrive_is_given_up(tmp_path):
+    run(2, _stalled, str(tmp_path))
 
 
 def _hooks(rank, root):

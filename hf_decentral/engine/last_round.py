@@ -1,0 +1,53 @@
+"""End the gossip rounds of a run that a signal stops, without waiting for a slow link."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any
+
+from hf_decentral.engine import consensus
+from hf_decentral.engine.step import Gossip
+from hf_decentral.transport import Processes
+
+logger = logging.getLogger(__name__)
+
+
+def interrupt_waits(seconds: float) -> None:
+    """From another thread, end the exchanges for which a step has waited so long."""
+    for handle in consensus.alive():
+        since = handle.waiting_since
+        if since is not None and time.monotonic() - since >= seconds and handle.may_give_up:
+            _interrupt(handle)
+
+
+def _interrupt(handle: Gossip) -> None:
+    if isinstance(handle.transport, Processes):
+        handle.transport.interrupt()
+
+
+def settle(gather: Callable[[Any], list[Any]]) -> None:
+    """Leave the rounds in the same state on all workers, without waiting for any. Collective.
+
+    Workers learn of a signal at different times. A round that one has started is started by all, or it would
+    never end; one that any has given up is given up by all.
+    """
+    handles = consensus.numbered()
+    buckets = {(n, k): b for n, handle in handles.items() for k, b in enumerate(handle._buckets or ())}
+    own_started = {key for key, bucket in buckets.items() if bucket.begun is not None and not bucket.held}
+    started, given_up = zip(*gather((own_started, {n: h.gave_up for n, h in handles.items()})), strict=True)
+    for number, handle in handles.items():
+        steps = [step for own in given_up if (step := own.get(number)) is not None]
+        if steps:
+            _interrupt(handle)
+            handle.give_up()
+        if steps and handle.worker == 0:
+            logger.warning(
+                "The exchange of step %d did not arrive in time after the signal, so the last steps were not "
+                "averaged. The checkpoint is complete, but the resumed run will not equal an uninterrupted "
+                "one bit for bit. For that, raise TORCH_ELASTIC_SHUTDOWN_TIMEOUT.",
+                min(steps) + 1,
+            )
+    for key in sorted(set().union(*started) & buckets.keys()):
+        buckets[key].release()
