@@ -18,6 +18,24 @@ from hf_decentral.experiments.catalog import find
 
 _FIRST_PORT = 29500
 _LOG_LINES = 12
+# A shell runs no trap while a command is in the foreground, and `wait` returns at a trapped signal.
+_PASS_ON_SIGNALS = """
+launcher= stopped=
+stop() {
+  stopped=$2
+  [ -z "$launcher" ] || kill -s "$1" "$launcher" 2>/dev/null || :
+}
+trap 'stop TERM 143' TERM HUP USR1
+trap 'stop INT 130' INT
+run() {
+  [ -z "$stopped" ] || exit "$stopped"
+  "$@" &
+  launcher=$! status=0
+  wait "$launcher" || status=$?
+  while [ -n "$stopped" ] && kill -0 "$launcher" 2>/dev/null; do wait "$launcher" || :; done
+  launcher=
+  [ "${stopped:-$status}" = 0 ] || exit "${stopped:-$status}"
+}"""
 
 
 def _accelerate(config: str, workers: int) -> list[str]:
@@ -28,7 +46,10 @@ def _accelerate(config: str, workers: int) -> list[str]:
 
 
 def cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts: int) -> str:
-    """Return a shell script that each host runs to take part in all of these runs."""
+    """Return a shell script that each host runs to take part in all of these runs.
+
+    It passes a signal on to the launcher, waits until that has ended, and starts no further run.
+    """
     lines = [
         "#!/bin/sh",
         f"# Run this on each of the {hosts} hosts. They must share the output folder.",
@@ -36,12 +57,13 @@ def cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts: int) 
         f': "${{MACHINE_RANK:?the number of this host, 0 to {hosts - 1}}}"',
         ': "${MASTER_ADDR:?the address of host 0}"',
         f"cd {shlex.quote(os.getcwd())}",
+        _PASS_ON_SIGNALS,
     ]
     # One port per run: a host that is ahead must not join the run that is still ending.
     for port, command in enumerate(commands, _FIRST_PORT):
         lines += [
             "",
-            f"{shlex.join([*_clean_env(), *_accelerate('several_hosts.yaml', workers)])} \\",
+            f"run {shlex.join([*_clean_env(), *_accelerate('several_hosts.yaml', workers)])} \\",
             f'  --num_machines {hosts} --machine_rank "$MACHINE_RANK" \\',
             f'  --main_process_ip "$MASTER_ADDR" --main_process_port {port} \\',
             f"  {shlex.join(command)}",

@@ -12,7 +12,10 @@
 #SBATCH --gpus-per-node=4
 #SBATCH --exclusive
 #SBATCH --time=48:00:00
+#SBATCH --signal=TERM@300
 set -euo pipefail
+# That signal reaches only what srun started. This shell must outlive the save, or SLURM ends the job.
+trap 'exit 143' TERM # runs when the present command has ended
 
 task=${1:?give the task: gpt2 or translation}
 shift
@@ -25,5 +28,7 @@ if ((SLURM_NNODES > 1)); then
     MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
     export MASTER_ADDR
     srun --kill-on-bad-exit=1 sh -c 'MACHINE_RANK=$SLURM_NODEID exec sh "$0"' "$output/commands.sh"
+    "${reproduce[@]}" # reports
+else
+    srun "${reproduce[@]}" # trains and reports
 fi
-"${reproduce[@]}" # reports; on a single node it trains first

@@ -1,0 +1,72 @@
+"""The shell scripts that start workers let them save after a signal."""
+
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from hf_decentral.experiments import launchers
+
+SBATCH = Path(__file__).parents[2] / "scripts/slurm/reproduce.sbatch"
+# Saves only after the test has answered, so a shell that does not wait for it is seen.
+LAUNCHER = """#!/bin/sh
+trap 'echo signalled; read answer <answer; touch saved; exit 1' TERM
+echo started
+while :; do sleep 0.05; done
+"""
+
+
+@pytest.fixture
+def launcher(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    os.mkfifo("answer")
+    path = tmp_path / "srun"
+    path.write_text(LAUNCHER)
+    path.chmod(0o755)
+    return path
+
+
+def start(*command, **variables):
+    environment = os.environ | {"MACHINE_RANK": "0", "MASTER_ADDR": "127.0.0.1"} | variables
+    return subprocess.Popen(
+        command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True
+    )
+
+
+def check_it_waits(shell):
+    assert shell.stdout.readline() == "signalled\n" and shell.poll() is None
+    Path("answer").write_text("now\n")
+    assert shell.wait() == 143 and Path("saved").exists()
+    assert shell.stdout.read() == ""  # no further run
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
+def test_commands_pass_a_signal_on_and_wait(launcher, monkeypatch, number):
+    monkeypatch.setattr(launchers, "_accelerate", lambda *_: [str(launcher)])
+    Path("commands.sh").write_text(launchers.cluster_script([["first"], ["second"]], 2, 2))
+    with start("sh", "commands.sh") as shell:
+        assert shell.stdout.readline() == "started\n"
+        shell.send_signal(number)
+        check_it_waits(shell)
+
+
+@pytest.mark.parametrize(("code", "runs"), [(0, 2), (3, 1)])
+def test_commands_run_in_turn_until_one_fails(launcher, monkeypatch, code, runs):
+    monkeypatch.setattr(launchers, "_accelerate", lambda *_: ["sh", "-c", f"echo run; exit {code}"])
+    Path("commands.sh").write_text(launchers.cluster_script([["first"], ["second"]], 2, 2))
+    with start("sh", "commands.sh") as shell:
+        assert shell.stdout.read() == "run\n" * runs and shell.wait() == code
+
+
+def test_the_batch_script_outlives_its_step(launcher):
+    slurm = {
+        "SLURM_NNODES": "1",
+        "SLURM_GPUS_ON_NODE": "1",
+        "PATH": f"{launcher.parent}:{os.environ['PATH']}",
+    }
+    with start("bash", SBATCH, "gpt2", **slurm) as shell:
+        assert shell.stdout.readline() == "started\n"
+        os.killpg(shell.pid, signal.SIGTERM)  # as scancel does
+        check_it_waits(shell)
