@@ -6,8 +6,8 @@ import ctypes
 import os
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
 from itertools import count
