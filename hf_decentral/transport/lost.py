@@ -26,10 +26,11 @@ _PATIENCE_SECONDS = 3.0  # longer than a living worker takes to renew its note
 _WITNESS, _WAITS, _ENDED = "witness", "waits", "ended"
 # Where in its sources gloo failed, and its guess at the reason: the notes know that better.
 _PLACE, _GUESS = re.compile(r"^\[[^\]]*\] "), re.compile(r"\. This is typically caused by .*$")
-# gloo's errors name their source file, but for a deadline that torch keeps.
+# Most of gloo's errors name their source file; the words serve for those that do not, or that we quoted.
 _WIRE = re.compile(
     r"gloo[/\\](?:transport|common|rendezvous)|gloo \w+ failed|nccl (?:error|communicator)"
-    r"|operation timed out!|connection (?:closed|reset) by peer|timeout caused pair closure",
+    r"|operation timed out!|connection (?:closed|reset) by peer|timeout caused pair closure"
+    r"|timed out waiting \d+ms|socket (?:unexpectedly )?closed|pair is not connected",
     re.I,
 )
 _LOCAL = re.compile("ncclInvalid|ncclUnhandledCudaError|out of memory")

@@ -29,6 +29,7 @@ def test_a_call_that_the_backend_rejects_blames_nobody():
     [
         (RuntimeError("[../third_party/gloo/gloo/transport/tcp/pair.cc:547] Read error"), True),
         (RuntimeError("Operation timed out!"), True),
+        (RuntimeError("Application timeout caused pair closure"), True),
         (dist.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp\nncclRemoteError"), True),
         (dist.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp\nncclInvalidUsage"), False),
         (RuntimeError("ProcessGroupGloo::allreduce: unsupported layout"), False),
