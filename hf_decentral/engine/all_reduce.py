@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
@@ -361,6 +362,7 @@ def _check_hosts(hosts: object, workers: int) -> None:
         logger.warning("hosts=%s puts all workers on one host, so gradients are not quantized.", hosts)
 
 
+@_disable_dynamo  # torch.compile around backward must not trace the hook
 def comm_hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings
     """Pass a bucket of DistributedDataParallel to ``state.reduce``; unlike a lambda, this can be pickled."""
     return state.reduce(bucket)
