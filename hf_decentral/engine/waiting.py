@@ -33,9 +33,9 @@ class Waiting:
 
     @property
     def _can_stop_early(self) -> bool:
-        """Whether a round may start late or be dropped: not where its start changes or reads the state."""
+        """Whether a round may start late or be dropped: not where its start changes weights or schedule."""
         plans = (self.plan, *self.plan.others.values())
-        return not any(plan.method.scales or plan.method.informed or plan.topology.least for plan in plans)
+        return not any(plan.method.scales or plan.topology.least for plan in plans)
 
     @property
     def may_give_up(self) -> bool:
