@@ -106,17 +106,16 @@ def write_own(
 
 
 def write_replica(
-    plugin: DecentralizedPlugin, writing: Saving, scheduler: Any, apart: Sequence[torch.Tensor]
+    plugin: DecentralizedPlugin, writing: Saving, model: Any, scheduler: Any, apart: Sequence[torch.Tensor]
 ) -> None:
     """Write this process's part of a checkpoint without the mean. Nothing leaves its worker."""
     models, state = snapshot.models_of(plugin.accelerator), own_state(plugin, scheduler, apart)
-    frozen = [
-        snapshot.whole_state(model, writing.keeper, _outside_base_model(model, names))
-        for model, names in zip(models, state["frozen"], strict=True)
-    ]
+    plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
+    number = models.index(plain)  # a reference model may have been prepared first
+    frozen = snapshot.whole_state(plain, writing.keeper, _outside_base_model(plain, state["frozen"][number]))
     if writing.keeper:
-        torch.save(frozen, writing.path / _FROZEN)
-    layouts = [replicas.describe_layout(model) for model in models]
+        torch.save({"model": number, "weights": frozen}, writing.path / _FROZEN)
+    layouts = [replicas.describe_layout(prepared) for prepared in models]
     checkpoint.write_worker(plugin, writing.path, state | {"layouts": layouts})
 
 
@@ -129,11 +128,12 @@ def _outside_base_model(model: Any, names: Sequence[str]) -> set[str]:
 def load_without_mean(plugin: DecentralizedPlugin, folder: Path, model: Any, resuming: bool) -> None:
     """Load the frozen weights, and the mean unless each worker resumes its own replica. Collective."""
     own = resuming and checkpoint.continues_each(plugin, read_manifest(folder))
-    mean = {} if own else replicas.read_mean(folder, plugin.handler, plugin.accelerator)[0]
+    means = [] if own else replicas.read_mean(folder, plugin.handler, plugin.accelerator)
 
     def put() -> None:
         plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
-        snapshot.load_part(plain, replicas.read_lazily(folder / _FROZEN)[0] | mean)
+        frozen = replicas.read_lazily(folder / _FROZEN)
+        snapshot.load_part(plain, frozen["weights"] | (means[frozen["model"]] if means else {}))
 
     agreed(plugin.handler.gather, put, checkpoint.not_fitting(folder))
 

@@ -362,7 +362,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         """Write this worker's part of a checkpoint without the mean."""
         with leaving_out_model(self), self._noting():
             save()
-        saving.write_replica(self.plugin, writing, self.lr_scheduler, apart)
+        saving.write_replica(self.plugin, writing, self.model, self.lr_scheduler, apart)
         config = getattr(self.model, "config", None)
         if writing.keeper and hasattr(config, "save_pretrained"):
             cast(Any, config).save_pretrained(writing.path)

@@ -89,7 +89,7 @@ class Start(TrainerCallback):
         raise StopIteration(weights(model))
 
 
-def build(folder, lora=False, sharded=False, seed=0, **changed):
+def build(folder, lora=False, sharded=False, reference=False, seed=0, **changed):
     if sharded:
         changed |= {"fsdp": True, "fsdp_config": {"transformer_layer_cls_to_wrap": ["GPT2Block"]}}
         changed["parallelism_config"] = ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)
@@ -105,7 +105,10 @@ def build(folder, lora=False, sharded=False, seed=0, **changed):
     if lora:
         config = peft.LoraConfig(r=128, target_modules=["c_attn"], fan_in_fan_out=True, task_type="CAUSAL_LM")
         model = peft.get_peft_model(model, config)
-    return DecentralizedTrainer(model, args, train_dataset=runs.Rows(), eval_dataset=runs.Rows(4))
+    trainer = DecentralizedTrainer(model, args, train_dataset=runs.Rows(), eval_dataset=runs.Rows(4))
+    if reference:  # as in TRL, it is prepared before the trained model
+        trainer.accelerator.prepare_model(runs.model(), evaluation_mode=True)
+    return trainer
 
 
 def stop(folder, **how):
@@ -187,7 +190,7 @@ def it_is_never_taken_for_the_mean():
 def _trainers(rank, root):
     os.chdir(root)
     results = {"shared": stop_and_resume("shared"), "lora": stop_and_resume("lora", lora=True)}
-    stop_and_resume("before", topology="then(ring, 4, allreduce)")
+    stop_and_resume("before", topology="then(ring, 4, allreduce)", reference=True)
     due_work_is_postponed()
     it_is_never_taken_for_the_mean()
     with own_disk(root, rank):

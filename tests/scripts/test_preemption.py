@@ -7,9 +7,9 @@ import time
 import psutil
 
 from hf_decentral.bench.launch import reserve_port
-from hf_decentral.checkpoint.folder import read_manifest
+from hf_decentral.checkpoint.folder import lacks_mean, read_manifest
 from hf_decentral.experiments.results import steps_done
-from tests.scripts.launches import ROOT, finish, lines, start
+from tests.scripts.launches import ROOT, finish, lines, start, torchrun
 from tests.warm import PYTHON
 
 
@@ -61,3 +61,19 @@ def test_the_remaining_host_continues_from_the_step_of_the_signal(tmp_path):
     last = steps_done(output)
     assert [line["step"] for line in lines(output)] == list(range(1, last + 1))
     assert read_manifest(output / "checkpoints" / f"step_{last:08d}")["workers"] == 1
+
+
+def test_gossip_stops_before_a_due_validation_and_one_worker_resumes_from_the_mean(tmp_path):
+    output, flags = tmp_path / "out", ("--topology=ring", "--global_batch_size=4", "--max_steps=100000")
+    stopped = 0
+    for processes in (2, 1):
+        launcher = start(torchrun(processes), output, *flags, "--eval_every=1", "--auto_resume")
+        while steps_done(output) < stopped + 2 and launcher.poll() is None:
+            time.sleep(0.05)
+        launcher.terminate()
+        _, text = finish(launcher, output)
+        assert steps_done(output) >= stopped + 2, text
+        stopped = steps_done(output)
+        folder = output / "checkpoints" / f"step_{stopped:08d}"
+        assert read_manifest(folder)["workers"] == processes and lacks_mean(folder) == (processes == 2)
+    assert [line["step"] for line in lines(output)] == list(range(1, stopped + 1))
