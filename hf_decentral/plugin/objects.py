@@ -21,7 +21,8 @@ class _Pickler(pickle.Pickler):
         """Send a tensor detached and on the CPU, without the rest of its storage."""
         if not isinstance(value, Tensor):
             return NotImplemented
-        return value.detach().to("cpu", copy=True).__reduce_ex__(pickle.DEFAULT_PROTOCOL)
+        copy: object = value.detach().to("cpu", copy=True)
+        return copy.__reduce_ex__(pickle.DEFAULT_PROTOCOL)
 
 
 def gather_objects(value: Any, gather: Callable[[Any], list[Any]]) -> list[Any]:
