@@ -1,4 +1,4 @@
-"""Find the network interface through which this host reaches the others.
+"""Parse addresses, hold the default deadlines, and find the interface that reaches the other hosts.
 
 Left alone, gloo binds to the address of the host's name, which Debian and Ubuntu resolve to loopback, and
 NCCL takes the first interface that it finds.
@@ -12,10 +12,31 @@ import re
 import socket
 from contextlib import suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import psutil
 
+from hf_decentral.errors import out_of_range
+
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
+LIGHTHOUSE_PORT = 29510
+COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, JOIN_TIMEOUT = 600.0, 60.0, 1800.0  # seconds
+
+
+def split_address(address: str, name: str = "lighthouse") -> tuple[str, int]:
+    """Return host and port, or raise a SettingsError for the setting of that name."""
+    try:
+        url = urlsplit("//" + address.removeprefix("http://").rstrip("/"))
+        if url.hostname and not url.path and " " not in address:
+            return url.hostname, LIGHTHOUSE_PORT if url.port is None else url.port
+    except ValueError:
+        pass
+    raise out_of_range(name, address, "HOST:PORT", f"write for example 10.0.0.1:{LIGHTHOUSE_PORT}")
+
+
+def join_address(host: str, port: int) -> str:
+    """Return ``HOST:PORT``, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _parse(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:

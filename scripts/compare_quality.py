@@ -41,15 +41,15 @@ from tqdm import tqdm
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser
 
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.quantizer import BITS
+from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.tiles import bits_per_number
+from hf_decentral.config.strategy import split_switch
 from hf_decentral.engine import averaged, decentralize, gossip
 from hf_decentral.engine.consensus import unite_moments
 from hf_decentral.engine.reduction import SimulatedAllReduce
 from hf_decentral.engine.switch_handler import then_idle
 from hf_decentral.experiments.compare import time_to_loss
 from hf_decentral.optimizers.accum_adam import AccumAdamW
-from hf_decentral.plugin.settings import then_allreduce
 from hf_decentral.text import TextData, load_text
 from hf_decentral.transport import Memory
 
@@ -104,7 +104,7 @@ class Run:
     @property
     def begins(self) -> int | None:
         """The step from which gradients are averaged; None: never."""
-        return 0 if self.method == "allreduce" else then_allreduce(self.topology)[1]
+        return 0 if self.method == "allreduce" else split_switch(self.topology)[1]
 
     @property
     def replicas(self) -> int:
@@ -188,7 +188,7 @@ def optimizer_for(run: Run, stack: Stack) -> torch.optim.Optimizer:
     if run.begins is None:
         topology = topologies.build(run.topology, run.workers)
     else:
-        topology = then_idle(then_allreduce(run.topology)[0], run.begins, run.workers)
+        topology = then_idle(split_switch(run.topology)[0], run.begins, run.workers)
     if run.complete_steps:
         topology = topologies.then(topologies.build("complete", run.workers), run.complete_steps, topology)
     local: torch.optim.Optimizer
@@ -259,8 +259,10 @@ def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
 def gradient_bits(run: Run, named: dict[str, Tensor], low_rank: dict[int, Any]) -> float | None:
     """Return the bits per parameter of a compressed step of All-Reduce, everything counted."""
     shapes = {name: p.shape[1:] for name, p in named.items()}
-    if run.gradients in BITS:
-        return bits_per_number(dict(reversed(shapes.items())), run.workers, BITS[run.gradients], on_cpu=True)
+    if run.gradients in QUANTIZED:
+        return bits_per_number(
+            dict(reversed(shapes.items())), run.workers, QUANTIZED[run.gradients], on_cpu=True
+        )
     if not low_rank:
         return None
     rank = int(run.gradients.partition(":")[2])

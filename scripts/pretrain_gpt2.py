@@ -30,6 +30,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.config.settings import SettingFlags, read_flags
 from hf_decentral.errors import LeftBehind, no_traceback, out_of_range, unknown_name
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.compare import compare, verdict
@@ -46,13 +47,12 @@ from hf_decentral.experiments.run_folder import (
 from hf_decentral.experiments.run_length import RunLength
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.devices import use_cpu
-from hf_decentral.plugin.distance import estimate_distance
-from hf_decentral.plugin.meter import Meter
+from hf_decentral.plugin.meter import Meter, estimate_distance
 from hf_decentral.text.pretraining import TextData, load_text
 
 
 @dataclass
-class Settings:
+class Settings(SettingFlags):  # type: ignore[misc]
     """Every flag may also stand in the --recipe; a flag that is given wins over the recipe."""
 
     recipe: str | None = option("YAML file with defaults for all other flags.")
@@ -63,15 +63,10 @@ class Settings:
     validation_fraction: float = option("Share held out where the dataset has no validation split.", 0.05)
     tokenizer: str = option("Hub name or folder, or bpe:SIZE to train one on the text.", "bpe:2048")
     cache_dir: str | None = option("Where tokens are kept; default: in the Hugging Face cache.")
-    topology: str | None = option("allreduce, aer, ring, ..., auto; default: as launched, else aer.")
-    averaging: str | None = option("What is sent: plain, bf16, int8, int4, ...; for allreduce int2, int1.")
     average_every: int = option("With gossip, steps between exact means of all workers; 0: none.", 0)
     optim: str | None = option(
-        "adamw, adam, sgd, muon, accumadamw, ...; default: adamw, with gossip accumadamw."
+        "adamw, adam, sgd, muon, accumadamw, ...; default: adamw; with gossip accumadamw or the algorithm's."
     )
-    accum: int | None = option("Steps for which AccumAdam's moments wait; default: as launched, else 4.")
-    horizon: str | None = option("windows (as published) or steps: what AccumAdam's betas count.")
-    comm_timeout: float | None = option("Seconds to wait for another worker; default: as launched, else 600.")
     n_layer: int = option("Layers.", 4)
     n_head: int = option("Heads.", 4)
     n_embd: int = option("Width.", 128)
@@ -107,10 +102,6 @@ class Settings:
     resume: bool = option("Go on from the last complete checkpoint in --output_dir.", False)
     auto_resume: bool = option("Resume if there is a checkpoint, else start; for jobs that restart.", False)
     report_to: str = option("Accelerate trackers, by commas: tensorboard, wandb; or none.", "none")
-    lighthouse: str | None = option("HOST:PORT of `hf-decentral lighthouse`: training survives lost hosts.")
-    slot: int | None = option("With a lighthouse, the number of this host, from 0.")
-    slots: int | None = option("With a lighthouse, the number of hosts.")
-    join_timeout: float | None = option("Seconds to wait for a majority or the state; default: 1800.")
 
 
 def build_model(s: Settings, tokenizer: Any) -> GPT2LMHeadModel:
@@ -231,17 +222,7 @@ class Run:
 
 def connect(s: Settings) -> DecentralizedPlugin:
     """Join the other processes; return the plugin, attached to its Accelerator."""
-    plugin = DecentralizedPlugin(  # (*)
-        topology=s.topology,
-        averaging=s.averaging,
-        accum=s.accum,
-        horizon=s.horizon,
-        comm_timeout=s.comm_timeout,
-        lighthouse=s.lighthouse,
-        slot=s.slot,
-        slots=s.slots,
-        join_timeout=s.join_timeout,
-    )
+    plugin = DecentralizedPlugin(**read_flags(s))  # (*)
     if plugin.settings.lighthouse:  # each host keeps its own log and checkpoints, and may be restarted
         if s.max_seconds:
             raise out_of_range(
@@ -274,7 +255,7 @@ def begin(s: Settings) -> Run:
     mean_batch, s.gradient_accumulation_steps = split_batch(s, readers)
     s.batch_size = math.ceil(mean_batch)
     accelerator.gradient_accumulation_steps = s.gradient_accumulation_steps
-    s.optim = s.optim or ("accumadamw" if plugin.gossips else "adamw")
+    s.optim = s.optim or (plugin.default_optimizer if plugin.gossips else "adamw")
     s.resume = s.resume or (s.auto_resume and can_resume(plugin, s.output_dir))
     folder = RunFolder(plugin, s.output_dir, asdict(s), resume=s.resume, fixed=FIXED)
     set_seed(s.seed)

@@ -195,7 +195,7 @@ def test_the_simulations_of_a_page_can_be_run(name: str, tmp_path: Path):
 def test_the_flags_for_the_trainer_can_be_meant(name: str, tmp_path: Path):
     from transformers import HfArgumentParser
 
-    from hf_decentral.plugin.settings import resolve
+    from hf_decentral.config.sources import resolve_settings
     from hf_decentral.trainer import DecentralizedTrainingArguments
 
     [words] = commands(page(name), "torchrun")
@@ -203,7 +203,9 @@ def test_the_flags_for_the_trainer_can_be_meant(name: str, tmp_path: Path):
     flags[flags.index("--output_dir") + 1] = str(tmp_path)
     [arguments] = HfArgumentParser((DecentralizedTrainingArguments,)).parse_args_into_dataclasses(flags)
     assert PAGE_OF.get(arguments.algorithm) == name or name in TECHNIQUES
-    resolve({key: getattr(arguments, key) for key in ("algorithm", "topology", "order", "period", "delay")})
+    resolve_settings(
+        {key: getattr(arguments, key) for key in ("algorithm", "topology", "order", "period", "delay")}
+    )
 
 
 WORKERS, SIDE = 8, 64

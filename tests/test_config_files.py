@@ -10,9 +10,9 @@ import pytest
 import yaml
 
 from hf_decentral import files
+from hf_decentral.config.launch_file import read_launch_file
 from hf_decentral.errors import SettingsError
 from hf_decentral.experiments import recipe
-from hf_decentral.plugin import launch
 from hf_decentral.timing import measured, prices
 from hf_decentral.timing.cluster import Cluster
 
@@ -36,7 +36,7 @@ def read_recipe(path):
 # The reader, a file's content, and what the reader makes of it.
 READERS = {
     "recipe": (read_recipe, VALUES, VALUES),
-    "launch": (lambda path: launch.read(path, "--config_file"), VALUES, VALUES),
+    "launch": (lambda path: read_launch_file(path, "--config_file"), VALUES, VALUES),
     "cluster": (measured.read, json.loads(json.dumps(measured.content(CLUSTER))), CLUSTER),
     "prices": (prices.read, {"gossip": 1.1}, {"gossip": 1.1}),
 }
@@ -95,5 +95,5 @@ def test_stored_flags_may_be_utf16(tmp_path, monkeypatch):
 
 def test_an_exponent_keeps_the_spelling_that_run_folders_have_recorded(tmp_path):
     (tmp_path / "file").write_text("lr: 6e-4")
-    assert str(launch.read(tmp_path / "file", "--recipe")["lr"]) == "6e-4"
+    assert str(read_launch_file(tmp_path / "file", "--recipe")["lr"]) == "6e-4"
     assert read_recipe(tmp_path / "file")["lr"] == 0.0006

@@ -8,11 +8,11 @@ from typing import Any
 
 import torch.distributed as dist
 
+from hf_decentral.config.strategy import split_switch
 from hf_decentral.engine.all_reduce import CodedAllReduce
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig
 from hf_decentral.engine.switch_handler import SwitchHandler, then_idle, unite_at
-from hf_decentral.plugin.settings import then_allreduce
 from hf_decentral.plugin.wrapping import ddp_kwargs
 from hf_decentral.topology import build
 from hf_decentral.topology.base import Hosts, Topology
@@ -52,7 +52,7 @@ class AllReduced:
 
     def rounds(self, schedule: str, workers: int, hosts: Hosts) -> Topology:
         """Return the topology that ends at the switch, if the schedule has one."""
-        first, begins = then_allreduce(schedule)
+        first, begins = split_switch(schedule)
         return build(first, workers, hosts) if begins is None else then_idle(first, begins, workers, hosts)
 
     def follow(self, optimizer: Any, model: Any) -> None:

@@ -28,10 +28,12 @@ from hf_decentral.bench.launch import STARTED
 from hf_decentral.bench.models import Trainee, World, build, join, parameter_bytes
 from hf_decentral.bench.settings import Calibration
 from hf_decentral.bench.variants import Variant, read
+from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.config.sources import resolve_settings
+from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import LaunchError
-from hf_decentral.plugin import launch as host_lists
-from hf_decentral.plugin import settings as run_settings
-from hf_decentral.timing.candidates import ALLREDUCE, PLAIN, Candidate
+from hf_decentral.timing.candidates import Candidate
 from hf_decentral.timing.codec_costs import CodecCosts, codec_costs
 from hf_decentral.timing.describe import describe
 from hf_decentral.timing.gradient_costs import gradient_costs, shapes_of
@@ -39,8 +41,9 @@ from hf_decentral.timing.iteration import DDP_BUCKET, MIB, step_seconds
 from hf_decentral.timing.measured import Measured, Probed, Shapes, content
 from hf_decentral.timing.predict import method
 from hf_decentral.timing.probe import Progress, naming, probe
-from hf_decentral.timing.timers import Steps, StepTimer, now
+from hf_decentral.timing.timers import Steps, StepTimer
 from hf_decentral.transport.processes import numbered, place
+from hf_decentral.transport.stopwatch import now
 
 STEPS_SHARE, LINKS_SHARE, CODES_SHARE, OVERHEADS_SHARE = 0.25, 0.25, 0.1, 0.4
 """Of the time."""
@@ -159,8 +162,8 @@ def _parts(own: Steps, settings: Calibration, world: World, progress: Progress) 
     """Measure the links and the codes, and gather what all workers measured. Collective."""
     size, device, places = own.parameter_bytes, world.device, world.gather(place())
     # A launch file may name the hosts; workers that were started here stand where they were put.
-    counts = None if STARTED in os.environ else run_settings.resolve({}).hosts
-    hosts = numbered(places) if counts is None else host_lists.host_numbers(counts, world.workers)
+    counts = None if STARTED in os.environ else resolve_settings({}).hosts
+    hosts = assign_training_hosts(counts, world.workers) or numbered(places)
     seconds = LINKS_SHARE * settings.seconds
     probed = probe(hosts, largest_bytes=size, seconds=seconds, device=device, progress=progress)
     with torch.device("meta"):

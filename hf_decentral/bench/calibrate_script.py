@@ -13,11 +13,11 @@ from accelerate import Accelerator
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hf_decentral import run
+from hf_decentral.config.strategy import AUTO
 from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.settings import AUTO
 from hf_decentral.plugin.trial import TRIAL
-from hf_decentral.plugin.unmodified import UnmodifiedLoopPlugin
+from hf_decentral.run.loop import UnmodifiedLoopPlugin
 from hf_decentral.trainer.trainers import Decentralized
 
 

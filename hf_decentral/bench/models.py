@@ -20,8 +20,8 @@ from hf_decentral.bench.launch import STARTED
 from hf_decentral.bench.settings import MODELS, Settings
 from hf_decentral.bench.variants import Loop, Setup, Variant
 from hf_decentral.errors import LaunchError
-from hf_decentral.timing.timers import now
 from hf_decentral.transport import messages
+from hf_decentral.transport.stopwatch import now
 
 COPIES = 5
 """Parameters, gradients, Adam's two moments and a receive buffer, in units of the parameters' bytes."""

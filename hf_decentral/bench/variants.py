@@ -15,7 +15,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral import averaging, topology
-from hf_decentral.codecs.gradient_only import check_for_gossip
+from hf_decentral.codecs.formats import QUANTIZED, check_for_gossip
 from hf_decentral.errors import LaunchError, SettingsError, unknown_name
 
 if TYPE_CHECKING:
@@ -239,7 +239,7 @@ TABLE: dict[str, Entry] = {
         )
         for half in ("fp16", "bf16")
     },
-    **{f"allreduce+{code}": Entry(partial(_coded, code)) for code in ("int8", "int4", "int2", "int1")},
+    **{f"allreduce+{code}": Entry(partial(_coded, code)) for code in QUANTIZED},
     "hsdp": Entry(_hsdp),
     "ddp_powersgd": Entry(_powersgd, r"[1-9]\d*", "a rank, such as ddp_powersgd:4"),
     "post_local_sgd": Entry(

@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.bench.models import World, join
 from hf_decentral.bench.settings import Settings
+from hf_decentral.codecs.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.engine.all_reduce import CodedAllReduce
 from hf_decentral.engine.bucket import local
@@ -130,10 +131,7 @@ CASES: Cases = {
     "gossip": (partial(_gossip, "plain"), 1e-5),
     "gossip int8": (partial(_gossip, "int8"), 0.1),
     "gossip on shared hosts": (partial(_gossip, "plain", shared_hosts=True), 1e-5),
-    "All-Reduce int8": (partial(_all_reduce, "int8"), 0.01),
-    "All-Reduce int4": (partial(_all_reduce, "int4"), 0.15),
-    "All-Reduce int2": (partial(_all_reduce, "int2"), 0.15),
-    "All-Reduce int1": (partial(_all_reduce, "int1"), 0.15),
+    **{f"All-Reduce {name}": (partial(_all_reduce, name), FORMATS[name].tolerance) for name in QUANTIZED},
     "int4 on shared hosts": (partial(_all_reduce, "int4", shared_hosts=True), 0.15),
     "int8 under FSDP2 in bf16": (_fsdp, 0.05),
 }

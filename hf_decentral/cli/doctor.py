@@ -150,13 +150,13 @@ def shared_memory(environment: Mapping[str, str]) -> Iterator[Check]:
 
 def settings(environment: Mapping[str, str]) -> Iterator[Check]:
     """The settings that a run would get here, and from where."""
-    from hf_decentral.plugin.settings import allreduce_by_default, resolve
+    from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 
     try:
-        run = resolve({}, environment)
+        run = resolve_settings({}, environment)
         state = run.describe()
-        if not run.fixed("topology"):
-            usual = allreduce_by_default(run)
+        if not run.is_given("topology"):
+            usual = default_to_all_reduce(run)
             kept = "keep stock DDP" if usual.averaging == "plain" else f"use All-Reduce in {usual.averaging}"
             state = (
                 f"no topology is named, so unmodified scripts and the Trainer {kept}; with "
@@ -177,9 +177,8 @@ def launch_file(environment: Mapping[str, str], path: Path | None = None) -> Ite
     """The file that ``accelerate launch`` reads: the one given, or the user's default one."""
     from accelerate.commands.config.config_args import default_config_file
 
-    from hf_decentral.plugin.launch import read
-    from hf_decentral.plugin.launch_file import read_settings
-    from hf_decentral.plugin.settings import NAMES
+    from hf_decentral.config.launch_file import read_launch_file, read_settings
+    from hf_decentral.config.settings import NAMES
 
     file = path or Path(default_config_file)
     if path is None and not file.is_file():
@@ -187,7 +186,7 @@ def launch_file(environment: Mapping[str, str], path: Path | None = None) -> Ite
         return
     named_by = "--config_file" if path else "accelerate's default"
     try:
-        content = read(file, named_by)
+        content = read_launch_file(file, named_by)
         read_settings(file, named_by, NAMES, plain=False)
     except DecentralizedError as error:
         yield examined("launch file", str(error), "fix it, or write it again with `accelerate config`")

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hf_decentral.cli.app import console, errors, flag
-from hf_decentral.elastic.config import PORT
 from hf_decentral.elastic.lighthouse import serve
 from hf_decentral.errors import out_of_range
 from hf_decentral.files import write_json
+from hf_decentral.network import LIGHTHOUSE_PORT
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,9 @@ class Lighthouse:
     encryption: use a private network or a VPN tunnel.
     """
 
-    bind: str = flag(f"127.0.0.1:{PORT}", "Where to listen; port 0 takes a free one.", metavar="HOST:PORT")
+    bind: str = flag(
+        f"127.0.0.1:{LIGHTHOUSE_PORT}", "Where to listen; port 0 takes a free one.", metavar="HOST:PORT"
+    )
     heartbeat_timeout: float = flag(1.0, "Seconds of silence after which a new group forms without a host.")
     json: Path | None = flag(None, "Write the address there as JSON.")
 

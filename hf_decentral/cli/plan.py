@@ -21,7 +21,7 @@ from hf_decentral.cli.values import (
     of_workers,
     values,
 )
-from hf_decentral.codecs.gradient_only import GRADIENT_ONLY
+from hf_decentral.codecs.formats import GRADIENT_ONLY
 from hf_decentral.errors import SettingsError, lacking
 from hf_decentral.timing import units
 from hf_decentral.timing.units import DTYPES, MODELS, format_number

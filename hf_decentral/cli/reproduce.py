@@ -115,9 +115,9 @@ def _check_variant(name: str, workers: int) -> None:
     if variant.topology.isidentifier():
         check_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
     if variant.topology == "allreduce":
-        from hf_decentral.plugin.settings import of_gradients  # imports torch
+        from hf_decentral.codecs.formats import check_for_all_reduce  # imports torch
 
-        of_gradients(variant.averaging)
+        check_for_all_reduce(variant.averaging)
     elif not re.search(r"\b(allreduce|auto)\b", variant.topology):  # only the plugin knows these
         topology.build(variant.topology, workers)
         check_averaging(variant.averaging)

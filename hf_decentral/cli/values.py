@@ -9,7 +9,8 @@ from math import isfinite
 from typing import TypeVar
 
 from hf_decentral import averaging, codecs, topology
-from hf_decentral.codecs.gradient_only import check_for_gossip
+from hf_decentral.codecs.formats import check_for_gossip
+from hf_decentral.config.hosts import assign_hosts
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
 from hf_decentral.names import split
 from hf_decentral.topology.base import Hosts
@@ -68,19 +69,8 @@ def of_workers(flag: str, text: str | None, example: str) -> dict[int, float]:
 
 
 def hosts_of(typed: str | None, workers: int) -> Hosts:
-    """``"2"`` is two hosts of (nearly) equal size, ``"4,4,2"`` the workers of each."""
-    if typed is None:
-        return None
-    try:
-        sizes = [int(part) for part in typed.split(",")]
-    except ValueError:
-        sizes = []
-    if len(sizes) == 1 and 1 <= sizes[0] <= workers:
-        return [worker * sizes[0] // workers for worker in range(workers)]
-    if len(sizes) < 2 or min(sizes) < 1 or sum(sizes) != workers:
-        expected = f"a number of hosts up to {workers}, or the workers of each as in 4,4,2, {workers} in all"
-        raise out_of_range("--hosts", typed, expected, "leave it out for one worker a host")
-    return [host for host, size in enumerate(sizes) for _ in range(size)]
+    """Return the host of each worker for ``--hosts``, or None if the flag was left out."""
+    return None if typed is None else list(assign_hosts(typed, workers))
 
 
 def blind(name: str, workers: int, hosts: Hosts) -> bool:

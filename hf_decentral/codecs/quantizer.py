@@ -15,9 +15,6 @@ from torch import Tensor
 
 logger = logging.getLogger(__name__)
 
-BITS = {"int8": 8, "int4": 4, "int2": 2, "int1": 1}
-"""Bits of a quantized number, by the name of the averaging. Fewer than 4 are in ``low_bit``."""
-
 # The largest integer by the bits; not 127, which scales that were rounded down could turn into 128.
 _LEVELS = {8: 126, 4: 7}
 _SMALLEST_ROW, _SMALLEST_COLUMN = 1e-25, 1e-12  # scales; their product is still a normal float32

@@ -13,11 +13,11 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
-from hf_decentral.elastic.config import ElasticConfig, split_address
+from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import open_store, own_address
 from hf_decentral.elastic.quorum import MAX_FAILED_JOINS, REFUSAL_TIMEOUTS, Status, on_loopback
 from hf_decentral.errors import SettingsError
-from hf_decentral.network import source_address
+from hf_decentral.network import source_address, split_address
 
 _CONNECT_SECONDS, _RETRY_SECONDS, _TRIES = 5.0, 0.5, 3
 _TRIAL_STEPS = 2  # a gossiping host first exchanges in its second step

@@ -18,6 +18,8 @@ _INCIDENTAL = {
 }
 _LONGEST = 80  # characters of a value; hosts publish all of them twice a second
 
+_COMPARED_ROWS = 64
+
 
 def describe_configs(model: nn.Module) -> dict[str, str]:
     """Return the fields of the transformers and PEFT configurations in a model, by subject."""
@@ -56,3 +58,16 @@ def _text(value: Any) -> str:
 def _plain(value: Any) -> Any:
     """Sets have another order in each process, and other objects may print their address."""
     return sorted(map(str, value)) if isinstance(value, set | frozenset) else type(value).__name__
+
+
+def describe_rows(dataset: Any) -> dict[str, str]:
+    """Return a hash of some rows' stored token ids, if there are any.
+
+    Slots overlap if hosts shuffle or split the data differently. Other columns may hold local paths, and
+    transforms and other kinds of dataset may be random, so those are not compared.
+    """
+    if not hasattr(dataset, "with_format") or "input_ids" not in dataset.column_names:
+        return {}
+    rows = range(0, len(dataset), max(1, len(dataset) // _COMPARED_ROWS))
+    tokens = dataset.with_format(None, columns=["input_ids"])[list(rows)]["input_ids"]
+    return {"the training rows or their order": f"hash {digest(tokens)}"}

@@ -27,6 +27,7 @@ _MAX_RECOVERIES = 3  # from weights that are not finite, without a good step bet
 class ElasticGossip(ElasticHandler):
     """Each host has its own weights, and waits only for its neighbours."""
 
+    measures_distance = False  # hosts come and go
     _round: tuple[Group, Job] | None = None
     _due = _averaged = False
     _recoveries = _steps_since_recovery = 0
@@ -93,7 +94,7 @@ class ElasticGossip(ElasticHandler):
             p.add_(part)
         return True
 
-    def unite(self) -> None:
+    def average_parameters(self, model: nn.Module) -> None:
         """Give every host the mean of the trained weights and buffers. Collective over the live hosts."""
         if self.joined:
             self._before_update()
@@ -140,7 +141,7 @@ class ElasticGossip(ElasticHandler):
             return
         self._before_update()
         own = [(p, p.detach().to("cpu", copy=True)) for p in self._averaged_tensors()]
-        self.unite()
+        self.average_parameters(model)
         self._averaged = True
         try:
             yield model

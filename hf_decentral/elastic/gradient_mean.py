@@ -12,8 +12,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.elastic.group import Group, Job, Tag, mean_steps, plain_piece_size
-from hf_decentral.engine.all_reduce import CODES, WORTH_COMPILING
+from hf_decentral.engine.all_reduce import WORTH_COMPILING
 from hf_decentral.engine.reduction import Reduction
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps
 
@@ -48,8 +49,8 @@ class GradientMean:
         self.stale, self._flat = False, flat
         self._reduction: Reduction | None = None
         self._pieces: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
-        if averaging in CODES and group.size > 1:
-            self._cut_quantized(CODES[averaging], flat.device, fuse and len(flat) >= WORTH_COMPILING)
+        if averaging in QUANTIZED and group.size > 1:
+            self._cut_quantized(QUANTIZED[averaging], flat.device, fuse and len(flat) >= WORTH_COMPILING)
         else:
             self._cut_plain(flat, sizes, torch.bfloat16 if averaging == "bf16" else flat.dtype)
         self._reset()

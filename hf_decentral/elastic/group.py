@@ -17,10 +17,9 @@ from torch import Tensor
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
 from hf_decentral.codecs.tiles import piece_size
-from hf_decentral.elastic.config import join_address, split_address
 from hf_decentral.elastic.staging import Staging
 from hf_decentral.errors import LaunchError
-from hf_decentral.network import source_address
+from hf_decentral.network import join_address, source_address, split_address
 from hf_decentral.transport.background import Background
 from hf_decentral.transport.collectives import Exchange, Hop, Steps
 from hf_decentral.transport.lost import cause_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import Any, TypeVar, cast
@@ -24,10 +24,9 @@ from hf_decentral.elastic.host import Host
 from hf_decentral.elastic.membership import EndedEarly, Membership
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.gradients import params_of
-from hf_decentral.engine.handler import SyncConfig, SyncHandler
+from hf_decentral.engine.handler import SyncConfig, SyncHandler, loop_without_steps
 from hf_decentral.engine.tally import Counters, Faults
-from hf_decentral.errors import LaunchError, LeftBehind, ParameterError, PeerLost
-from hf_decentral.files import manual_page
+from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
 from hf_decentral.transport.link_test import ring_share
 
 logger = logging.getLogger(__name__)
@@ -44,7 +43,6 @@ class ElasticHandler(SyncHandler):
         joined: whether this host takes part in the run now.
         slots: those that take part, or did so at the end.
         started_run: whether the last ``join`` found no live run, and so started it.
-        save: saves the last complete step, if a signal comes while this host waits for others.
     """
 
     reduces_gradients = True
@@ -54,7 +52,6 @@ class ElasticHandler(SyncHandler):
         super().__init__(config)
         self.elastic, self.topology = elastic, topology
         self.joined = self.started_run = False
-        self.save: Callable[[], object] | None = None
         self.slots = [elastic.slot]
         self._state: TrainingState | None = None
         self._params: dict[str, Tensor] = {}
@@ -69,6 +66,15 @@ class ElasticHandler(SyncHandler):
     def publishes(self) -> bool:
         """Whether this is the live host with the lowest slot."""
         return self.slots[:1] == [self.elastic.slot]
+
+    def iterate_steps(
+        self, start: int, total: int, objects: Mapping[str, Any], same: Mapping[str, object]
+    ) -> Iterator[int]:
+        """Join the run, and yield the steps that remain of it."""
+        for step in range(self.join(start, objects, {"the number of steps": total, **same}), total):
+            self.begin_step(step)
+            yield step
+        self.finish()
 
     def join(self, step: int, objects: Mapping[str, Any], run: Mapping[str, object], saved: int = 0) -> int:
         """Wait for the other hosts, take over their state, and return the step to continue from.
@@ -148,7 +154,7 @@ class ElasticHandler(SyncHandler):
             self.joined, self.slots = False, []
             raise
         if status:
-            save, self.joined = self.save if self.joined else None, False
+            save, self.joined = self.save_on_signal if self.joined else None, False
             folder = save and save()
             if self._host.leads:
                 outcome = f"Resume from {folder or 'the checkpoint'}" if save else "Nothing was saved"
@@ -176,7 +182,8 @@ class ElasticHandler(SyncHandler):
         return super().backward(syncs)
 
     def mean(self, value: float) -> float:
-        """Return the mean over the live hosts' first processes, bitwise equal on all. Collective."""
+        """Return the mean over the processes of all live hosts, bitwise equal on all. Collective."""
+        value = super().mean(value)
         if not self.joined:
             return value
 
@@ -186,9 +193,6 @@ class ElasticHandler(SyncHandler):
             return float(own)
 
         return self._lead(lambda: self._membership.collective(attempt))
-
-    def unite(self) -> None:
-        """Give every host the mean of the trained weights. Collective over the live hosts."""
 
     def finish(self) -> None:
         """End training together, so that all hosts have the final weights and agree on who publishes."""
@@ -214,7 +218,7 @@ class ElasticHandler(SyncHandler):
 
     def leave(self) -> None:
         """Disconnect; the other hosts continue without this one."""
-        self.joined, self._state, self._params, self.save = False, None, {}, None
+        self.joined, self._state, self._params, self.save_on_signal = False, None, {}, None
         while self._hooks:
             self._hooks.pop().remove()
         if hasattr(self, "_membership"):
@@ -235,16 +239,6 @@ class ElasticHandler(SyncHandler):
 
     def _senders(self) -> list[Any]:
         return [self._membership] if hasattr(self, "_membership") else []
-
-
-def loop_without_steps() -> LaunchError:
-    """Return the error for a training loop that counts its own steps."""
-    return LaunchError(
-        "a lighthouse was given to a training loop that counts its own steps",
-        "a host that joins must continue at the step of the others",
-        "attach DecentralizedPlugin and loop over plugin.steps(...) or plugin.batches(...), as "
-        f"{manual_page('fault_tolerance.md')} shows; Trainer scripts need no change",
-    )
 
 
 def _unwrapped(model: nn.Module) -> nn.Module:

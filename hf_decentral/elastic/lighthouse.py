@@ -14,8 +14,8 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec, module_from_spec
 from typing import Any
 
-from hf_decentral.elastic.config import join_address, split_address
 from hf_decentral.errors import LaunchError
+from hf_decentral.network import join_address, split_address
 
 _HEARTBEAT_SECONDS = 0.2
 _REQUEST, _QUORUM = timedelta(seconds=2), timedelta(seconds=4)

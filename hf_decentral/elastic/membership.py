@@ -17,13 +17,14 @@ import torch
 
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic import transfer
-from hf_decentral.elastic.config import ElasticConfig, split_address
+from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, mean_steps
 from hf_decentral.elastic.monitor import Monitor
 from hf_decentral.elastic.quorum import Commit, Roster, Status, ready_newcomers
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.tally import Tally
 from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind, PeerLost
+from hf_decentral.network import split_address
 from hf_decentral.transport.link_test import Link, measure_link
 
 logger = logging.getLogger(__name__)

@@ -9,9 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from hf_decentral.elastic.config import split_address
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError, MismatchError
-from hf_decentral.network import is_loopback
+from hf_decentral.network import is_loopback, split_address
 
 MAX_FAILED_JOINS = 3  # of a slot, after which it is refused
 REFUSAL_TIMEOUTS = 5  # for so many comm_timeouts

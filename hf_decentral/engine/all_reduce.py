@@ -29,7 +29,6 @@ from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.codecs.quantizer import BITS
 from hf_decentral.codecs.tiles import Piece, Shapes, piece_size
 from hf_decentral.engine.bucket import check, local
 from hf_decentral.engine.reduction import Reduction, bits_of
@@ -44,7 +43,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-CODES = BITS
 """Bits of a number on the wire, by name."""
 
 _SMALLEST_COMPILED_BUCKET = 1 << 20

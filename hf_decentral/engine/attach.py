@@ -25,6 +25,7 @@ from hf_decentral.engine.plan import Order, Plan, make_plan
 from hf_decentral.engine.sharing import check_sharing, reshard, sharing
 from hf_decentral.engine.step import HANDLE, Gossip
 from hf_decentral.errors import DecentralizedError, LaunchError, ParameterError, SettingsError, out_of_range
+from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.transport import Memory, Processes, Transport, find_hosts
 
@@ -45,7 +46,7 @@ def decentralize(
     averaging: str = "plain",
     hosts: Hosts = None,
     transport: Transport | None = None,
-    comm_timeout: float = 600.0,
+    comm_timeout: float = COMM_TIMEOUT,
     guard: bool | None = None,
     bucket_mb: float = 4.0,
     delay: int | None = None,
@@ -187,7 +188,9 @@ def _refuse(optimizer: object, comm_timeout: float) -> None:
             "use gossip(optimizer) to reach its handle",
         )
     if not comm_timeout > 0:
-        raise out_of_range("comm_timeout", comm_timeout, "seconds, more than 0", "leave it out for 600")
+        raise out_of_range(
+            "comm_timeout", comm_timeout, "seconds, more than 0", "correct it, or leave it out"
+        )
 
 
 def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Processes:

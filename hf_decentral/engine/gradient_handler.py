@@ -20,8 +20,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import replicas
-from hf_decentral.engine.all_reduce import CODES, CodedAllReduce, comm_hook, future_of
+from hf_decentral.engine.all_reduce import CodedAllReduce, comm_hook, future_of
 from hf_decentral.engine.bucket import local
 from hf_decentral.engine.ddp_forward import name_lost_peers
 from hf_decentral.engine.ddp_wait import time_final_wait
@@ -139,7 +140,7 @@ class AllReduceHandler(SyncHandler):
 
     def _quantizes(self) -> bool:
         hosts = self.hosts()
-        return self.config.averaging in CODES and codes_pay(hosts)
+        return self.config.averaging in QUANTIZED and codes_pay(hosts)
 
     def _open(self, model: nn.Module) -> CodedAllReduce:
         destroy_unused(self.gather)

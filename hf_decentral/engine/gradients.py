@@ -150,3 +150,13 @@ def finite(tensors: list[Tensor]) -> bool:
 def gradients_of(optimizer: Optimizer) -> list[Tensor]:
     """The gradients that there are, as far as they lie here."""
     return [local(p.grad) for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+
+
+WIDEST = 16  # bytes of a complex128, the widest element
+
+
+def trained_bytes(optimizer: Optimizer, widest: int = WIDEST) -> int:
+    """Bytes of what lies here of the parameters that an optimizer trains, of a number no more than
+    ``widest``."""
+    params = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
+    return sum(local(p).numel() * min(p.element_size(), widest) for p in params)

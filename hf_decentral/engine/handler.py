@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -18,13 +19,15 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ignored
-from hf_decentral.engine import replicas
+from hf_decentral.engine import consensus, replicas
 from hf_decentral.engine.all_reduce import CodedAllReduce
 from hf_decentral.engine.attach import gather_processes, open_transport
 from hf_decentral.engine.gradients import trainable
 from hf_decentral.engine.step import Gossip
 from hf_decentral.engine.tally import Counters, Tally
-from hf_decentral.errors import workers_disagree
+from hf_decentral.errors import LaunchError, workers_disagree
+from hf_decentral.files import manual_page
+from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import Processes, find_hosts, messages
 from hf_decentral.transport.link_test import ring_share
@@ -42,7 +45,7 @@ class SyncConfig:
     workers: int
     averaging: str = "plain"
     hosts: Hosts = None
-    comm_timeout: float = 600.0
+    comm_timeout: float = COMM_TIMEOUT
     bucket_mb: float = 4.0
     mesh: DeviceMesh | None = None
 
@@ -71,17 +74,21 @@ class SyncHandler:
         models: those being trained, as prepared.
         optimizers: those being stepped.
         tally: what the report at the end of a run is made of.
+        measures_distance: the consensus distance of all workers can be computed.
+        save_on_signal: saves the last complete step, for a handler that may wait long for other hosts.
         stopwatch: for waits in torch's and the Trainer's own collectives, which only the report shows.
     """
 
     replicas_differ = False
     reduces_gradients = False
+    measures_distance = True
 
     def __init__(self, config: SyncConfig) -> None:
         self.config = config
         self.models: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
         self.tally, self.stopwatch = Tally(), Stopwatch()
+        self.save_on_signal: Callable[[], object] | None = None
         self._step_hooks: list[RemovableHandle] = []
         self._transport: Processes | None = None
         self._sent, self._waited = _Total("sent_bytes"), _Total("waited_seconds")
@@ -90,6 +97,11 @@ class SyncHandler:
     def is_stock(self) -> bool:
         """Whether training is left to torch's own All-Reduce."""
         return False
+
+    @property
+    def publishes(self) -> bool:
+        """Whether this launch writes the results of the run."""
+        return True
 
     # ---- setup and teardown: all collective ----
 
@@ -129,6 +141,17 @@ class SyncHandler:
 
     # ---- training ----
 
+    def iterate_steps(
+        self, start: int, total: int, objects: Mapping[str, Any], same: Mapping[str, object]
+    ) -> Iterable[int]:
+        """Return the numbers of the steps that a loop takes.
+
+        Args:
+            objects: the loop's state beside models and optimizers, by name.
+            same: what must be equal on all hosts, by subject.
+        """
+        return range(start, total)
+
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Run before the loss is scaled."""
 
@@ -143,6 +166,25 @@ class SyncHandler:
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
         return nullcontext(model)
+
+    def average_parameters(self, model: nn.Module) -> None:
+        """Give every worker the mean of all workers' values of a model, permanently. Collective."""
+        if self.find_diverged(model, whole=True):
+            for handle in self.handles:
+                handle.unite(model)
+
+    def find_diverged(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
+        """Return the tensors that differ between workers, though no optimizer exchanges them. Collective.
+
+        Args:
+            whole: include those that optimizers exchange.
+        """
+        handles = self.handles if self.config.workers > 1 else []
+        return consensus.apart(model, handles[0].transport, whole) if handles else []
+
+    def mean(self, value: float) -> float:
+        """Return the mean of a number over all processes, bitwise equal on all. Collective."""
+        return fmean(self.gather(value))
 
     @property
     def handles(self) -> list[Gossip]:
@@ -269,3 +311,13 @@ def counted(workers: int, processes: int) -> str:
     """How many workers there are, in words, and of how many processes."""
     shared = f" of {processes // workers} processes" if processes > workers else ""
     return f"{workers} worker{'s' * (workers != 1)}{shared}"
+
+
+def loop_without_steps() -> LaunchError:
+    """Return the error for a training loop that counts its own steps."""
+    return LaunchError(
+        "a lighthouse was given to a training loop that counts its own steps",
+        "a host that joins must continue at the step of the others",
+        "attach DecentralizedPlugin and loop over plugin.steps(...) or plugin.batches(...), as "
+        f"{manual_page('fault_tolerance.md')} shows; Trainer scripts need no change",
+    )

@@ -10,7 +10,7 @@ from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import Plan
 from hf_decentral.averaging.rules import split
-from hf_decentral.codecs.gradient_only import check_for_gossip
+from hf_decentral.codecs.formats import check_for_gossip
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.rounds import Order
 from hf_decentral.topology.base import Hosts, Topology

@@ -17,8 +17,9 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs import tiles as tiling
+from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.low_bit import LowBitQuantizer
-from hf_decentral.codecs.quantizer import BITS, Quantizer
+from hf_decentral.codecs.quantizer import Quantizer
 from hf_decentral.codecs.tiles import Piece, Shapes
 from hf_decentral.errors import CheckpointError, SettingsError, unknown_name
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps, run_in_memory
@@ -37,9 +38,9 @@ def _announce_compiling() -> None:
 
 def bits_of(code: str) -> int:
     """Return the bits of a quantized number, or raise a :class:`SettingsError` for an unknown name."""
-    if code not in BITS:
-        raise unknown_name("averaging for All-Reduce", code, BITS)
-    return BITS[code]
+    if code not in QUANTIZED:
+        raise unknown_name("averaging for All-Reduce", code, QUANTIZED)
+    return QUANTIZED[code]
 
 
 class Reduction:

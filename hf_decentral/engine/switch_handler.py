@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral import topology
-from hf_decentral.codecs.gradient_only import for_gossip
+from hf_decentral.codecs.formats import for_gossip
 from hf_decentral.engine import consensus
 from hf_decentral.engine.attach import gossip
 from hf_decentral.engine.gossip_handler import GossipHandler

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hf_decentral.codecs.formats import QUANTIZED, describe_format
 from hf_decentral.errors import LaunchError
 
 PACKAGE = Path(__file__).resolve().parent.parent
@@ -36,10 +37,7 @@ class Variant:
 VARIANTS = {
     "allreduce": Variant("All-Reduce", "allreduce"),
     "allreduce+bf16": Variant("DDP bf16 hook", "allreduce", "bf16"),
-    "allreduce+int8": Variant("All-Reduce in 8 bits", "allreduce", "int8"),
-    "allreduce+int4": Variant("All-Reduce in 4 bits", "allreduce", "int4"),
-    "allreduce+int2": Variant("All-Reduce in 2 bits", "allreduce", "int2"),
-    "allreduce+int1": Variant("All-Reduce in 1 bit", "allreduce", "int1"),
+    **{f"allreduce+{name}": Variant(describe_format(name), "allreduce", name) for name in QUANTIZED},
     "gossip+int4": Variant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
     "dadam": Variant("{optim} on aer", "aer", flags={"optim": "adamw"}),
     "untouched": Variant("untouched", "allreduce", flags={"eval_only": True}),

@@ -130,9 +130,9 @@ class Experiment:
     @cached_property
     def recipe_values(self) -> dict[str, Any]:
         """The recipe's content."""
-        from hf_decentral.plugin.launch import read  # imports torch
+        from hf_decentral.config.launch_file import read_launch_file  # imports torch
 
-        return read(self.recipe_file, "--recipe")
+        return read_launch_file(self.recipe_file, "--recipe")
 
     def jobs(self, computed: bool = False) -> list[Job]:
         """Return the runs in order: all variants with one seed, then with the next.

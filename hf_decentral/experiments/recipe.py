@@ -19,10 +19,12 @@ from typing import Any, NamedTuple, TypeVar, get_type_hints
 
 import yaml
 
+from hf_decentral.config.options import option
+from hf_decentral.config.settings import read_flags
+from hf_decentral.config.sources import resolve_settings
+from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.files import ConfigLoader, read_config_nodes, read_text
-from hf_decentral.plugin.flags import option
-from hf_decentral.plugin.settings import ALLREDUCE, NAMES, resolve
 
 __all__ = ["at_least", "option", "parse"]
 
@@ -105,7 +107,7 @@ def _uses_allreduce(kind: type, given: Any) -> bool:
         from hf_decentral.trainer.arguments import settle  # heavy
 
         return settle(given).topology == ALLREDUCE
-    return resolve({name: getattr(given, name, None) for name in NAMES}).topology == ALLREDUCE
+    return resolve_settings(read_flags(given)).topology == ALLREDUCE
 
 
 def _read(path: Path, flags: Mapping[str, _Flag]) -> tuple[dict[str, Any], dict[str, Any]]:

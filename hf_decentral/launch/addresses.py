@@ -12,14 +12,15 @@ from contextlib import suppress
 
 import psutil
 
-from hf_decentral.elastic.config import join_address, split_address
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.network import (
     INTERFACE_VARIABLES,
     interface_of,
     interface_variables,
+    join_address,
     nccl_conf_interface,
     source_address,
+    split_address,
 )
 
 PORT = 29400

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from hf_decentral.elastic.config import PORT as LIGHTHOUSE_PORT
 from hf_decentral.launch.addresses import format_endpoints, own_addresses
 from hf_decentral.launch.commands import (
     elastic_settings,
@@ -16,6 +15,7 @@ from hf_decentral.launch.commands import (
 from hf_decentral.launch.devices import count_processes, find_gpus
 from hf_decentral.launch.options import Options
 from hf_decentral.launch.settings import settings_environment
+from hf_decentral.network import LIGHTHOUSE_PORT as LIGHTHOUSE_PORT
 
 
 def format_stock_commands(options: Options, settings: Mapping[str, str]) -> str:

@@ -36,9 +36,9 @@ def find_named(flags: Mapping[str, str]) -> dict[str, str]:
     """Return the checked settings of the launcher's flags, the environment and ``DECENTRAL_CONFIG``."""
     named = {}
     if any(name.startswith(_PREFIX) for name in os.environ):
-        from hf_decentral.plugin import settings
+        from hf_decentral.config.sources import read_launch_settings
 
-        for name, (value, _) in settings.named().items():
+        for name, (value, _) in read_launch_settings().items():
             named[name] = ",".join(map(str, value)) if isinstance(value, list) else str(value)
     named |= flags
     check_settings(named)
@@ -54,7 +54,7 @@ def check_settings(settings: Mapping[str, str]) -> None:
             "remove that setting, and give --elastic on the first machine",
         )
     if values := {name: value for name, value in settings.items() if name != "optim"}:
-        from hf_decentral.plugin.settings import check_values
+        from hf_decentral.config.sources import check_values
 
         check_values(values)
 

@@ -17,17 +17,20 @@ from torch import nn
 from torch.optim import Optimizer
 
 from hf_decentral import files
+from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.config.settings import Settings
+from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto, replace_auto
 from hf_decentral.engine.attach import replan, restore
 from hf_decentral.engine.consensus import alive
 from hf_decentral.engine.handshake import together
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, wrong_checkpoint
-from hf_decentral.plugin.launch import host_numbers, say
-from hf_decentral.plugin.settings import ALLREDUCE, AUTO, Settings, chosen, is_auto
+from hf_decentral.log import show
 from hf_decentral.plugin.trial import LEAST, TRIAL, Among, Trial, idle, measure
 from hf_decentral.timing import choose
 from hf_decentral.timing.assumed import is_measured
-from hf_decentral.timing.candidates import AVERAGINGS, PLAIN, TOPOLOGIES
+from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
 from hf_decentral.timing.measured import Measured, content, read
 from hf_decentral.transport import find_hosts
@@ -129,7 +132,7 @@ class Auto:
 
         def make() -> list[tuple[str, str]]:
             own = self._settings.averaging
-            if known is not None and self._settings.fixed("averaging") and known[1] != own:
+            if known is not None and self._settings.is_given("averaging") and known[1] != own:
                 raise wrong_checkpoint(f"averaging {known[1]!r}", f"averaging {own!r}")
             return plans
 
@@ -197,9 +200,9 @@ class Auto:
         path = Path(self._settings.write_cluster).expanduser()
         try:
             files.write_json(path, content(measured))
-            say(f"what was measured of the cluster is in {path}, for hf-decentral plan --cluster")
+            show(f"what was measured of the cluster is in {path}, for hf-decentral plan --cluster")
         except SettingsError as error:
-            say(str(error))
+            show(str(error))
 
     def _from_file(self, trial: Trial) -> None:
         """Choose by the file that describes the cluster. Collective."""
@@ -262,7 +265,7 @@ class Auto:
                 f"expected settings that one of the topologies to choose from goes with ({reason})",
                 "leave one of them out, or name a topology",
             )
-        if settings.fixed("averaging"):
+        if settings.is_given("averaging"):
             return fitting, [settings.averaging]
         usual = all(self._problem(fitting[0], averaging, trial) is None for averaging in AVERAGINGS)
         return fitting, None if usual else [PLAIN]
@@ -277,13 +280,13 @@ class Auto:
         return None
 
     def _name(self, choice: str) -> str:
-        return chosen(self._settings.topology, choice)
+        return replace_auto(self._settings.topology, choice)
 
     def _find(self, trial: Trial) -> tuple[int, ...]:
         """The host of each worker. Collective for the first time."""
         if self._hosts is None:
             counts = self._settings.hosts
-            known = None if counts is None else host_numbers(counts, self._workers)
+            known = assign_training_hosts(counts, self._workers)
             self._hosts = known or find_hosts(trial.handle.transport) or tuple(range(self._workers))
         return self._hosts
 
@@ -293,7 +296,7 @@ class Auto:
         for trial in self._trials:
             trial.end()
         if self._first:
-            say(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
+            show(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
 
 
 def _workers(hosts: Sequence[int]) -> str:

@@ -7,7 +7,10 @@ import os
 import torch
 from accelerate.utils import is_torch_xla_available, parse_flag_from_env
 
+from hf_decentral.config.launch_file import read_launch_file
+from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
+from hf_decentral.startup import launcher_config
 
 
 def use_cpu(backend: str | None = None) -> bool:
@@ -25,12 +28,15 @@ def use_cpu(backend: str | None = None) -> bool:
     if os.environ.get("ACCELERATE_USE_CPU"):
         return bool(parse_flag_from_env("ACCELERATE_USE_CPU"))
     # Accelerate passes use_cpu on only when it starts a single process.
-    config = launch.launcher_config()
-    if config is not None and launch.read(config, "accelerate launch --config_file").get("use_cpu") is True:
+    config = launcher_config()
+    if (
+        config is not None
+        and read_launch_file(config, "accelerate launch --config_file").get("use_cpu") is True
+    ):
         return True
     shortage = "" if backend == "gloo" else launch.gpu_shortage()
     # Hosts cannot fall back on their own: they would disagree on the backend.
     if shortage and os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE"):
-        launch.warn_once(f"Training on CPUs: {shortage}")
+        warn_once(f"Training on CPUs: {shortage}")
         return True
     return False

@@ -1,31 +1,21 @@
-"""How this process was started: hosts named by hand, the launcher's configuration file, traps on the way.
-
-Also what worker 0 says of a run, so that nobody trains otherwise than they believe.
-"""
+"""Check that an Accelerator, as it was launched, can do what the settings ask for."""
 
 from __future__ import annotations
 
 import logging
 import os
-import sys
-from collections.abc import Sequence
-from functools import cache
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedType
 
-from hf_decentral.engine.handler import counted as counted
-from hf_decentral.errors import LaunchError, SettingsError, out_of_range
-from hf_decentral.files import read_config
-from hf_decentral.startup import launcher_config as launcher_config
+from hf_decentral.errors import LaunchError
+from hf_decentral.log import warn_once
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-_HOSTS = "the number of hosts, or the workers of each as in '4,4,2'"
 _WHOLE = (
     DistributedType.NO,
     DistributedType.MULTI_CPU,
@@ -34,74 +24,6 @@ _WHOLE = (
     DistributedType.MULTI_NPU,
 )
 logger = logging.getLogger(__name__)
-
-
-# ---- hosts: left alone, the optimizer finds them (hf_decentral.transport.find_hosts) ----
-
-
-def parse_hosts(given: str | int | Sequence[int]) -> int | tuple[int, ...]:
-    """``"4"`` is four hosts; ``"4,4,2"`` are the workers of each, in their order."""
-    try:
-        parts = str(given).split(",") if isinstance(given, str | int) else list(given)
-        numbers = tuple(int(str(part).removesuffix(".0")) for part in parts)
-    except (TypeError, ValueError):
-        numbers = ()
-    if not numbers or min(numbers) < 1:
-        raise out_of_range("hosts", given, _HOSTS, "leave it out to have the hosts found")
-    return numbers[0] if len(numbers) == 1 and isinstance(given, str | int) else numbers
-
-
-def host_numbers(hosts: int | Sequence[int], workers: int) -> tuple[int, ...]:
-    """The host of each worker: ``(4, 2)`` gives ``(0, 0, 0, 0, 1, 1)``."""
-    if isinstance(hosts, int):
-        if hosts == workers > 1:
-            # Released programs use this spelling for the size of their only host.
-            warn_once(
-                f"hosts={hosts} with {workers} workers is read as one host with {workers} workers. Write "
-                f"hosts=1 for that, or add workers_per_host=1 for {hosts} hosts with one worker each."
-            )
-            hosts = 1
-        if workers % hosts:
-            expected = f"a number of hosts that divides {workers} workers"
-            raise out_of_range("hosts", hosts, expected, "or give the workers of each, as in '4,4,2'")
-        hosts = [workers // hosts] * hosts
-    if sum(hosts) != workers:
-        given = ",".join(map(str, hosts))
-        raise out_of_range("hosts", given, f"{_HOSTS}, {workers} in all", "count the workers of each host")
-    return tuple(host for host, count in enumerate(hosts) for _ in range(count))
-
-
-# ---- the launcher's file ----
-
-
-def read(path: Path, named_by: str) -> dict[str, Any]:
-    """Return the mapping in a YAML or JSON file; ``named_by`` tells errors where the path came from."""
-    try:
-        return read_config(path, warn_once)
-    except ValueError as error:
-        raise SettingsError(
-            f"{path} (named by {named_by}) cannot be used: {error}",
-            "expected a YAML or JSON file that holds names and values",
-            "fix the file or name another one",
-        ) from error
-
-
-# ---- traps, and what worker 0 says ----
-
-
-def say(line: str) -> None:
-    """Show one line: through logging where somebody has set that up, and else on standard error."""
-    if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
-        logger.info(line)
-    else:
-        sys.stderr.write(f"{line}\n")
-
-
-@cache
-def warn_once(message: str) -> None:
-    """Log a warning once per host."""
-    if os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
-        logger.warning(message)
 
 
 def gpu_shortage() -> str:

@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
-from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch.distributed as dist
 from accelerate import Accelerator
@@ -29,73 +28,68 @@ from typing_extensions import Unpack
 from hf_decentral.checkpoint.preemption import LoopPreemption
 from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.checkpoint.state import load_state, save_state
-from hf_decentral.elastic.data import shard, step_batches
-from hf_decentral.elastic.handler import ElasticHandler
-from hf_decentral.engine import Gossip, consensus
-from hf_decentral.engine.all_reduce import CODES
+from hf_decentral.codecs.formats import PLAIN, QUANTIZED
+from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.config.settings import Given, Settings
+from hf_decentral.config.sources import resolve_settings
+from hf_decentral.config.strategy import AUTO, Strategy
+from hf_decentral.engine import Gossip
 from hf_decentral.engine.gossip_handler import GossipHandler
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, check_same, gather_world
 from hf_decentral.engine.hooks import STATE_KEY
 from hf_decentral.engine.switch_handler import SwitchHandler
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
-from hf_decentral.optimizers import algorithms, table
-from hf_decentral.plugin import elastic, launch
-from hf_decentral.plugin.auto import Auto
+from hf_decentral.log import warn_once
+from hf_decentral.optimizers import table
+from hf_decentral.plugin import launch
+from hf_decentral.plugin.dealing import shard_dataset, shard_loader
+from hf_decentral.plugin.loop import collect_loop_state, step_batches
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.report import RunReport, log_to_trackers
-from hf_decentral.plugin.settings import ALLREDUCE, AUTO, Given, Settings, resolve, then_allreduce
 from hf_decentral.plugin.wrapping import Wrapping
-from hf_decentral.timing.candidates import PLAIN
 from hf_decentral.topology.base import Topology
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
+    from hf_decentral.elastic.handler import ElasticHandler
+    from hf_decentral.plugin.auto import Auto
+
 _PLUGIN = "_hf_decentral_plugin"
 
 
 class DecentralizedPlugin:
-    """Lets the optimizers of an Accelerator average with neighbours instead of All-Reducing gradients.
+    """Synchronizes the workers of an Accelerator by gossip, or by compressed All-Reduce.
 
-    What is not given here is looked up in the environment (``DECENTRAL_TOPOLOGY`` ...), in the file named by
-    ``DECENTRAL_CONFIG``, and in the file with which ``accelerate launch`` was called.
+    A setting that is not given here is taken from the environment (``DECENTRAL_TOPOLOGY``, ...), the file
+    named by ``DECENTRAL_CONFIG``, or the file of ``accelerate launch``.
 
     Args:
-        topology: a name (``hf-decentral topology list``), a :class:`Topology`, or ``"allreduce"`` for
-            Accelerate's own All-Reduce, under which everything else here works too; ``"auto"`` chooses one,
-            and ``averaging`` where that is not given, by what the first steps show.
-        settings: any of ``accum`` (optimizer steps for which AccumAdam gathers gradients before it commits
-            its moments), ``horizon`` (``"windows"``, as published, or ``"steps"``: what its betas count),
-            ``averaging`` (what is sent and how it is combined), ``order`` (``"awc"``, ``"atc"``, ``"cta"``),
-            ``comm_timeout`` (longest wait for a neighbour, in seconds), ``hosts`` (their number, or the
-            workers of each as ``"4,4,2"``; left out, they are found), ``workers_per_host`` (beside their
-            number), ``bucket_mb`` (megabytes that are exchanged as one), ``algorithm`` (one of the literature
-            by name, which says what is not given), ``period`` (steps from one of its rounds to the next),
-            ``delay`` (local steps that an exchange travels), ``cluster`` (the file of ``hf-decentral
-            calibrate`` by which ``"auto"`` chooses at once),
-            ``write_cluster`` (such a file, which ``"auto"`` writes once it has measured the first steps),
-            ``lighthouse``, ``slot``, ``slots`` and ``join_timeout`` (training that survives lost hosts).
+        topology: a name (``hf-decentral topology list``) or a :class:`Topology` for gossip; ``"allreduce"``
+            to average gradients; or ``"auto"`` to choose after measuring the first steps.
+        settings: any other field of :class:`~hf_decentral.config.settings.Settings`; see docs/settings.md.
 
     Attributes:
-        settings: what was asked for.
-        auto: the choice of a run with ``"auto"``, once it is attached; else None.
-        axis: that of the device mesh along which workers stand that share their model among devices; None: a
-            worker has one.
-        progress: the place of :meth:`steps`, for checkpoints.
-        report: prints the start line and the closing report, once it is attached.
+        settings: the resolved settings.
+        auto: after :meth:`attach`, what chooses the topology if that is ``"auto"``; else None.
+        axis: the device mesh's dimension of replicas if each is sharded over several devices; else None.
+        progress: the position of :meth:`steps`, which checkpoints keep.
+        report: after :meth:`attach`, prints the start line and the closing report.
 
     Raises:
-        SettingsError: an unknown setting, or a value that no run can use.
+        SettingsError: an unknown setting, or an invalid value.
     """
 
     def __init__(self, topology: str | Topology | None = None, **settings: Unpack[Given]) -> None:
         self._given = topology if isinstance(topology, Topology) else None
-        self.settings: Settings = resolve({"topology": None if self._given else topology, **settings})
-        name = self.settings.algorithm
-        if self._given and name and algorithms.build(name).topology != "{topology}":
+        self.settings: Settings = resolve_settings(
+            {"topology": None if self._given else topology, **settings}
+        )
+        algorithm = self.settings.build_algorithm()
+        if self._given and algorithm and algorithm.topology != "{topology}":
             raise SettingsError(
-                f"algorithm={name!r} was given with a topology made by the script",
+                f"algorithm={self.settings.algorithm!r} was given with a topology made by the script",
                 "expected the name of a topology, around which this algorithm writes its schedule",
                 "make the schedule yourself, as every(4, topology), and give order and averaging with it",
             )
@@ -135,23 +129,23 @@ class DecentralizedPlugin:
                 "call attach(accelerator) right after Accelerator(...)",
             )
         launch.check_world(accelerator)
-        if self.settings.lighthouse and (given := launch.is_sharded(accelerator) or self._given):
-            raise elastic.unsupported(str(given), "expected unsharded models, and a topology by its name")
         self.axis = launch.workers_axis(accelerator)
-        self._handler = self._make_handler(accelerator.num_processes)
+        self._handler, report_class = self._make_handler(accelerator)
         if not self._handler.is_stock:
             launch.check_device(accelerator)
             launch.check_sharding(accelerator)
         self._check_axis()
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
-        self._install(accelerator)
+        self._install(accelerator, report_class)
         return self
 
-    def _install(self, accelerator: Accelerator) -> None:
+    def _install(self, accelerator: Accelerator, report_class: type[RunReport]) -> None:
         shown = replace(self.settings, topology=self.topology)
-        self.report = RunReport(self._handler, shown, log_to_trackers(accelerator))
+        self.report = report_class(self._handler, shown, log_to_trackers(accelerator))
         if self.settings.auto:
+            from hf_decentral.plugin.auto import Auto  # only such a run loads the planner
+
             self.auto = Auto(self.settings, self.workers, accelerator.is_main_process)
             self.auto.on_choice = self._handler.tally.restart  # the first steps only measure
         Wrapping(accelerator, self._handler, self.unite, self.check_agreement, self.auto, self.report)
@@ -160,32 +154,35 @@ class DecentralizedPlugin:
             accelerator.load_state = partial(load_state, self)
         self._preemption = LoopPreemption(accelerator)
         if accelerator.is_main_process and self.handler.replicas_differ:
-            asked_for = self._given is not None or self.settings.fixed("topology")
+            asked_for = self._given is not None or self.settings.is_given("topology")
             launch.warn(accelerator, self.topology if asked_for else None)
 
-    def _make_handler(self, processes: int) -> SyncHandler:
-        run, workers = self.settings, processes if self.axis is None else int(self.axis.size())
-        hosts = (
-            None if run.hosts is None else launch.host_numbers(run.hosts, processes)[:: processes // workers]
-        )
+    def _make_handler(self, accelerator: Accelerator) -> tuple[SyncHandler, type[RunReport]]:
+        run, processes, strategy = self.settings, accelerator.num_processes, self._strategy
+        workers = processes if self.axis is None else int(self.axis.size())
+        hosts = assign_training_hosts(run.hosts, processes)
+        hosts = hosts and hosts[:: processes // workers]
         config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb, self.axis)
         if run.lighthouse:
-            return elastic.make_handler(run, config)
-        if not self.gossips:
-            return AllReduceHandler(config)
-        if self._begins is None:
-            return GossipHandler(config, self._gossip_options)
-        return SwitchHandler(config, self._gossip_options, self._begins)
+            from hf_decentral.plugin import elastic  # only such a run loads elastic/
+
+            elastic.check_unsharded(accelerator, self._given)
+            return elastic.make_handler(run, config), elastic.ElasticReport
+        if not strategy.gossips:
+            return AllReduceHandler(config), RunReport
+        if strategy.switch_step is None:
+            return GossipHandler(config, self._gossip_options), RunReport
+        return SwitchHandler(config, self._gossip_options, strategy.switch_step), RunReport
 
     @property
-    def _begins(self) -> int | None:
-        return None if self._given else then_allreduce(self.settings.topology)[1]
+    def _strategy(self) -> Strategy:
+        return Strategy(self._given.name, self.settings.averaging) if self._given else self.settings.strategy
 
     def check_agreement(self) -> None:
         """Raise a MismatchError on all workers unless they synchronize in the same way. Collective."""
         if not dist.is_initialized() or dist.get_world_size() == 1:
             return
-        hosts = self.settings.hosts and launch.host_numbers(self.settings.hosts, dist.get_world_size())
+        hosts = assign_training_hosts(self.settings.hosts, dist.get_world_size())
         own = {"the topology": self.topology, "the averaging": self.averaging, "the hosts": hosts}
         gather = gather_world if self._accelerator is None else self.handler.gather
         calls, every = zip(*gather(("the start of training", own)), strict=True)  # tagged like the Trainer's
@@ -205,22 +202,22 @@ class DecentralizedPlugin:
         """See that workers of several devices can do what was asked for."""
         if self.axis is None:
             return
-        if self.settings.auto or self._begins is not None:
+        if self.settings.auto or self._strategy.switch_step is not None:
             raise SettingsError(
                 f"topology={self.settings.topology!r} was given to workers of several devices",
                 "expected a topology that stays the same and is known beforehand",
                 "name one, such as 'aer'; `hf-decentral plan` compares them",
             )
-        if self._handler.reduces_gradients and self.averaging not in (PLAIN, *CODES):
+        if self._handler.reduces_gradients and self.averaging not in (PLAIN, *QUANTIZED):
             raise SettingsError(
                 f"averaging={self.averaging!r} was given to All-Reduce between workers of several devices",
-                f"expected {', '.join(map(repr, CODES))}, or 'plain'",
+                f"expected {', '.join(map(repr, QUANTIZED))}, or 'plain'",
                 "choose one of them; FSDP itself sends gradients in bf16 with mixed_precision='bf16'",
             )
 
     def _gossip_options(self) -> dict[str, Any]:
         run = self.settings
-        topology = self._given or then_allreduce(run.topology)[0]
+        topology = self._given or run.strategy.gossip_topology
         chosen = self.auto.how() if self.auto is not None else {}
         return {"topology": topology, "order": run.order, "delay": run.delay, **chosen}
 
@@ -277,7 +274,7 @@ class DecentralizedPlugin:
     @property
     def gossips(self) -> bool:
         """False for the All-Reduce baseline."""
-        return self.topology != ALLREDUCE
+        return self._strategy.gossips
 
     @property
     def processes(self) -> int:
@@ -300,6 +297,12 @@ class DecentralizedPlugin:
         prepared = [optimizer.optimizer for optimizer in self.accelerator._optimizers]
         return [optimizer for optimizer in self.handler.optimizers if optimizer not in prepared]
 
+    @property
+    def default_optimizer(self) -> str:
+        """The name of the algorithm's optimizer, or ``"accumadamw"``."""
+        algorithm = self.settings.build_algorithm()
+        return "accumadamw" if algorithm is None else algorithm.optimizer
+
     def optimizer(
         self, model_or_params: nn.Module | Iterable[Any], name: str | None = None, **settings: Any
     ) -> Optimizer:
@@ -314,12 +317,9 @@ class DecentralizedPlugin:
         Raises:
             SettingsError: an unknown name, or a setting that this optimizer does not have.
         """
-        if self.settings.algorithm is not None:
-            algorithm = algorithms.build(self.settings.algorithm)
-            if name in (None, algorithm.optimizer):
-                settings = {"lr": algorithm.lr, **algorithm.settings, **settings}
-            name = name or algorithm.optimizer
-        name = name or "accumadamw"
+        name, algorithm = name or self.default_optimizer, self.settings.build_algorithm()
+        if algorithm is not None and name == algorithm.optimizer:
+            settings = {"lr": algorithm.lr, **algorithm.settings, **settings}
         known = table.settings_of(name)
         for setting in table.WINDOW:
             if setting in known and settings.get(setting) is None:
@@ -352,18 +352,12 @@ class DecentralizedPlugin:
         What :meth:`averaged` lends to a model, its prepared models keep: for scripts that save or use a
         worker's own model afterwards. Models that are equal on all workers stay as they are, bit for bit.
         """
-        if self.elastic is not None:
-            self.elastic.unite()
-        models = nn.ModuleList(self.accelerator._models)
-        if self.apart(models, whole=True):
-            for handle in self.handles:
-                handle.unite(models)
+        self.handler.average_parameters(nn.ModuleList(self.accelerator._models))
 
     def apart(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
         """What differs between the workers of a model though no optimizer exchanges it, as a teacher that
         follows its student; with ``whole``, what optimizers exchange too. Collective."""
-        handles = self.handles if self.workers > 1 else []
-        return consensus.apart(model, handles[0].transport, whole) if handles else []
+        return self.handler.find_diverged(model, whole)
 
     def trains(self, model: nn.Module) -> bool:
         """True where a prepared optimizer exchanges parameters of this model."""
@@ -371,8 +365,8 @@ class DecentralizedPlugin:
 
     def distance(self) -> float:
         """Consensus distance: root mean square over the workers of ``||x_i - mean||``. Collective."""
-        if self.elastic is not None and self.gossips:
-            return float("nan")  # not measured between hosts that come and go
+        if not self.handler.measures_distance:
+            return float("nan")
         return float(sum(handle.distance() ** 2 for handle in self.handles) ** 0.5)
 
     @property
@@ -389,12 +383,12 @@ class DecentralizedPlugin:
     def elastic(self) -> ElasticHandler | None:
         """The handler of a run with a lighthouse; else None."""
         handler = self.handler
-        return handler if isinstance(handler, ElasticHandler) else None
+        return cast("ElasticHandler", handler) if self.settings.lighthouse else None
 
     @property
     def publishes(self) -> bool:
         """Whether this is the main process; with a lighthouse, of the live host with the lowest slot."""
-        return bool(self.accelerator.is_main_process) and (self.elastic is None or self.elastic.publishes)
+        return bool(self.accelerator.is_main_process) and self.handler.publishes
 
     def shard(self, dataset: Any) -> Any:
         """Return this slot's share of a training DataLoader or data set; without a lighthouse, all of it.
@@ -402,9 +396,11 @@ class DecentralizedPlugin:
         Prefer a loader, before ``prepare``: its batches are dealt after its sampler, as under DDP.
         """
         run, self._sharded = self.settings, True
-        if isinstance(dataset, DataLoader) and self.elastic is not None:
-            return elastic.deal_loader(dataset, self.accelerator, self.elastic.elastic, self.progress.seeds)
-        return shard(dataset, run.slot or 0, run.slots) if run.slots else dataset
+        if (slots := run.slots or 1) == 1:
+            return dataset
+        if isinstance(dataset, DataLoader):
+            return shard_loader(dataset, self.accelerator, run, self.progress.seeds)
+        return shard_dataset(dataset, run.slot or 0, slots)
 
     def steps(
         self, total: int, start: int | None = None, same: Mapping[str, object] | None = None
@@ -423,11 +419,9 @@ class DecentralizedPlugin:
             LeftBehind: here or in the loop's body, if this host was dropped. A new loop joins again.
         """
         start = self.progress.first_step(start, total, self.accelerator.is_main_process)
-        steps: Iterable[int] = range(start, total)
-        if self.elastic is not None:
-            steps = elastic.steps(
-                self.elastic, self.accelerator, total, start, same or {}, self.progress.seeds
-            )
+        self.accelerator.step = 0  # it counts micro-batches, and an earlier loop may have ended among them
+        objects = collect_loop_state(self.accelerator, self.progress.seeds)
+        steps = self.handler.iterate_steps(start, total, objects, same or {})
         yield from self.progress.count(steps, [held.optimizer for held in self.accelerator._optimizers])
         self.unite()
 
@@ -435,8 +429,8 @@ class DecentralizedPlugin:
         self, loader: Any, total: int, start: int | None = None, same: Mapping[str, object] | None = None
     ) -> Iterator[tuple[int, list[Any]]]:
         """Yield each of :meth:`steps` with its micro-batches, over as many epochs of a loader as needed."""
-        if self.elastic is not None and not self._sharded:
-            launch.warn_once("plugin.shard(loader) was not called, so all hosts may read the same rows.")
+        if (self.settings.slots or 1) > 1 and not self._sharded:
+            warn_once("plugin.shard(loader) was not called, so all hosts may read the same rows.")
         steps = self.steps(total, start, same)
         number = next((k for k, held in enumerate(self.accelerator._dataloaders) if held is loader), -1)
         first_seed = partial(self.progress.seeds.setdefault, number)
@@ -457,8 +451,7 @@ class DecentralizedPlugin:
         """
         with self.naming():
             self._preemption.check(save)
-        if self.elastic is not None:
-            self.elastic.save = self._preemption.saver(save)
+        self.handler.save_on_signal = self._preemption.saver(save)
 
     def gather(self, value: Any) -> list[Any]:
         """Return the value of every process, by pickle; tensors arrive on the CPU. Collective.
@@ -474,8 +467,7 @@ class DecentralizedPlugin:
 
         With a lighthouse it includes the other live hosts only inside :meth:`steps`.
         """
-        mean = fmean(self.handler.gather(float(value)))
-        return mean if self.elastic is None else self.elastic.mean(mean)
+        return self.handler.mean(float(value))
 
     def naming(self) -> AbstractContextManager[None]:
         """Return a context that turns errors of torch.distributed into a PeerLost that names the worker."""

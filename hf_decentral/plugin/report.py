@@ -10,7 +10,6 @@ import atexit
 import json
 import logging
 import os
-import socket
 import sys
 import time
 import uuid
@@ -27,12 +26,12 @@ from torch import Tensor, nn
 from torch._C._distributed_c10d import PrefixStore
 from torch.nn.parameter import is_lazy
 
+from hf_decentral.config.settings import Settings
 from hf_decentral.engine.bucket import local
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.tally import Totals
-from hf_decentral.plugin import launch
+from hf_decentral.log import show
 from hf_decentral.plugin.figures import RunSummary, compute_figures, format_report
-from hf_decentral.plugin.settings import Settings
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link
 from hf_decentral.transport.processes import carried_from, numbered, place
@@ -84,20 +83,28 @@ class RunReport:
 
     def _begin(self, handler: SyncHandler, model: nn.Module, device: torch.device, sharding: str) -> None:
         size = sum(local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
-        places, sizes, tokens = zip(*handler.gather((place(), size, uuid.uuid4().hex)), strict=True)
+        everybody = handler.gather((place(), size, uuid.uuid4().hex))
+        places = [own[0] for own in everybody]
         workers, devices = handler.config.workers, len(places) // handler.config.workers
         hosts = list(handler.config.hosts or numbered(places[::devices]))
         self._rank = dist.get_rank() if len(places) > 1 else 0
         if self._rank == 0:
-            launch.say(describe_run(self._settings, workers, len(places), len(set(hosts)), sharding))
+            show(self._describe_run(workers, len(places), len(set(hosts)), sharding))
         if self._rank == 0 and self.remark:
-            launch.say(self.remark)
-        if self._settings.lighthouse:  # its handler measures the link, when the hosts have met
-            self._units, self._tally.remote = [0], frozenset()
-            return
+            show(self.remark)
+        self._begin_counting(handler, device, hosts, everybody, counts=workers > 1 and not sharding)
+
+    def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
+        return describe_run(self._settings, workers, processes, hosts, sharding)
+
+    def _begin_counting(
+        self, handler: SyncHandler, device: torch.device, hosts: list[int], everybody: list[Any], counts: bool
+    ) -> None:
+        places, sizes, tokens = zip(*everybody, strict=True)
+        workers, devices = len(hosts), len(places) // len(hosts)
         self._unit, units = ("host", hosts) if len(set(hosts)) > 1 else ("worker", list(range(workers)))
         self._units = [unit for unit in units for _ in range(devices)]
-        if workers == 1 or sharding:
+        if not counts:
             return
         for unit, (name, _) in zip(self._units, places, strict=True):
             self._names[unit] = f"host {unit} ({name})" if self._unit == "host" else f"worker {unit}"
@@ -144,7 +151,7 @@ class RunReport:
         figures = self.figures()
         with _never_failing():
             if self._result is not None and self._result[1]:
-                launch.say(self._result[1])
+                show(self._result[1])
             if figures and log and self._log is not None:
                 self._log(figures)
         self.discard()
@@ -152,15 +159,6 @@ class RunReport:
 
     def _collect(self) -> RunSummary | None:
         own, tally = self._tally.totals(), self._tally
-        if self._settings.lighthouse:
-            slot = self._settings.slot or 0
-            seconds = tally.others | {slot: own.compute_seconds}
-            names, note = {k: f"slot {k}" for k in seconds}, f", on slot {slot} ({socket.gethostname()})"
-            return (
-                None
-                if self._rank
-                else RunSummary("host", [[own]], seconds, names, tally.link, tally.faults, note)
-            )
         self._round += 1
         if self._rank:
             self._store.set(f"{self._round}/{self._rank}", json.dumps(asdict(own)))

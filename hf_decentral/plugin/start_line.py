@@ -1,12 +1,11 @@
-"""The sentence with which a run says how its workers synchronize."""
+"""Write the sentence with which a run says how its workers synchronize."""
 
 from __future__ import annotations
 
-from hf_decentral.codecs.gradient_only import for_gossip
-from hf_decentral.engine.all_reduce import CODES
+from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.config.settings import Settings
+from hf_decentral.config.strategy import Strategy
 from hf_decentral.engine.handler import counted
-from hf_decentral.plugin.settings import ALLREDUCE, Settings, is_auto, then_allreduce
-from hf_decentral.timing.candidates import PLAIN
 
 PREFIX = "hf-decentral:"
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
@@ -16,47 +15,41 @@ def describe_run(run: Settings, workers: int, processes: int, hosts: int, shardi
     """Return the start line.
 
     Args:
-        workers: with a lighthouse, those of this host.
         sharding: what shards one model over all processes, such as ``FSDP``.
     """
     who = counted(workers, processes)
-    if run.lighthouse:
-        slots = run.slots or 1
-        how = _describe_sync(run, several_hosts=slots > 1)
-        sentence = (
-            f"up to {slots} host{'s' * (slots != 1)} with {who} each {how}. "
-            f"This is slot {run.slot} of the lighthouse at {run.lighthouse}"
-        )
-    elif workers == 1:
-        sentence = f"{who} trains alone"
-    else:
-        how = _describe_sync(run, hosts > 1)
-        if sharding:
-            how = f"are synchronized by {sharding} alone, with no quantization or gossip"
-        sentence = f"{who} on {hosts} host{'s' * (hosts != 1)} {how}"
+    if workers == 1:
+        return format_start_line(f"{who} trains alone", run)
+    how = describe_strategy(run.strategy, hosts > 1)
+    if sharding:
+        how = f"are synchronized by {sharding} alone, with no quantization or gossip"
+    return format_start_line(f"{who} on {hosts} host{'s' * (hosts != 1)} {how}", run)
+
+
+def format_start_line(sentence: str, run: Settings) -> str:
+    """Return the sentence with the prefix, and with the settings that it does not mention."""
     changed = ", ".join(_list_changes(run))
     return f"{PREFIX} {sentence}." + (f" Settings: {changed}." if changed else "")
 
 
-def _describe_sync(run: Settings, several_hosts: bool) -> str:
-    if run.topology == ALLREDUCE:
-        return _describe_all_reduce(run.averaging, several_hosts)
-    topology, switch = then_allreduce(run.topology)
-    averaging = run.averaging if switch is None else for_gossip(run.averaging)
-    gossip = f"gossip on {topology}" + (" (yet to be chosen)" if is_auto(topology) else "")
-    gossip += "" if averaging == PLAIN else f" with {averaging} averaging"
-    if switch is None:
+def describe_strategy(strategy: Strategy, several_hosts: bool) -> str:
+    """Return what the workers do, as the predicate of a sentence."""
+    if not strategy.gossips:
+        return _describe_all_reduce(strategy, several_hosts)
+    gossip = f"gossip on {strategy.gossip_topology}" + (" (yet to be chosen)" if strategy.is_auto else "")
+    gossip += "" if strategy.gossip_averaging == PLAIN else f" with {strategy.gossip_averaging} averaging"
+    if strategy.switch_step is None:
         return gossip
-    return f"{gossip} for {switch} steps, then {_describe_all_reduce(run.averaging, several_hosts)}"
+    return f"{gossip} for {strategy.switch_step} steps, then {_describe_all_reduce(strategy, several_hosts)}"
 
 
-def _describe_all_reduce(averaging: str, several_hosts: bool) -> str:
-    plain = "average gradients by plain All-Reduce"
-    if averaging in CODES and several_hosts:
-        return f"average gradients by All-Reduce, in {averaging} between hosts"
-    if averaging in CODES:
-        return f"{plain}; nothing is quantized, since {averaging} applies between hosts"
-    return plain if averaging == PLAIN else f"average gradients by All-Reduce in {averaging}"
+def _describe_all_reduce(strategy: Strategy, several_hosts: bool) -> str:
+    plain, name = "average gradients by plain All-Reduce", strategy.gradient_format
+    if strategy.quantizes_gradients and several_hosts:
+        return f"average gradients by All-Reduce, in {name} between hosts"
+    if strategy.quantizes_gradients:
+        return f"{plain}; nothing is quantized, since {name} applies between hosts"
+    return plain if name == PLAIN else f"average gradients by All-Reduce in {name}"
 
 
 def _list_changes(run: Settings) -> list[str]:

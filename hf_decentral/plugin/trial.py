@@ -12,10 +12,10 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
+from hf_decentral.config.strategy import is_auto
 from hf_decentral.engine import Gossip, gossip
-from hf_decentral.engine.bucket import local
+from hf_decentral.engine.gradients import trained_bytes
 from hf_decentral.errors import SettingsError
-from hf_decentral.plugin.settings import is_auto
 from hf_decentral.rounds import Round
 from hf_decentral.timing.codec_costs import CodecCosts, codec_costs
 from hf_decentral.timing.describe import describe
@@ -36,7 +36,6 @@ _COUNTED = 8  # steps that are timed
 TRIAL = _WARM_UP + _COUNTED + 1  # steps until the choice, which is made at the end of one that does not count
 LEAST = _WARM_UP + _COUNTED // 2 + 1  # steps of a trial that goes on from a checkpoint
 
-WIDEST = 16  # bytes of the widest numbers that there are, complex ones
 
 Among = tuple[list[str], list[str] | None]
 """Topologies to choose from, and averaging methods; None: the usual ones."""
@@ -45,13 +44,6 @@ Among = tuple[list[str], list[str] | None]
 def idle(name: str, workers: int) -> Topology:
     """Nobody talks: the topology of a trial."""
     return Topology.cycle(name, [Round.identity(workers)])
-
-
-def trained_bytes(optimizer: Optimizer, widest: int = WIDEST) -> int:
-    """Bytes of what lies here of the parameters that an optimizer trains, of a number no more than
-    ``widest``."""
-    params = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    return sum(local(p).numel() * min(p.element_size(), widest) for p in params)
 
 
 class Trial:

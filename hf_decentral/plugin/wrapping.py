@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache
 from types import FrameType
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -23,17 +23,20 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.snapshot import own_memory, whole_state
+from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import Gossip, consensus, gossip
-from hf_decentral.engine.all_reduce import CODES, bucket_mb
+from hf_decentral.engine.all_reduce import bucket_mb
 from hf_decentral.engine.gossip_handler import trained_by
 from hf_decentral.engine.gradient_handler import AllReduceHandler, codes_pay
+from hf_decentral.engine.gradients import trained_bytes
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.hooks import find_step_frame
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
-from hf_decentral.plugin.auto import Auto
 from hf_decentral.plugin.launch import is_sharded
 from hf_decentral.plugin.report import RunReport
-from hf_decentral.plugin.trial import trained_bytes
+
+if TYPE_CHECKING:
+    from hf_decentral.plugin.auto import Auto
 
 
 class Wrapping:
@@ -272,7 +275,7 @@ def choose_bucket_mb(handler: SyncHandler, model: nn.Module) -> float | None:
         return None
     # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
     # torch.compile needs 1 MB.
-    floor = 0 if between_hosts and config.averaging in CODES else 1
+    floor = 0 if between_hosts and config.averaging in QUANTIZED else 1
     return max(floor, min(config.bucket_mb, bucket_mb(model)))
 
 

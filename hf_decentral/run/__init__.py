@@ -69,7 +69,7 @@ def _parse_leniently(original: Method, parser: argparse.ArgumentParser, *args: A
     """Parse a script's arguments, and accept flags that it does not know if they are all ours."""
     parsed, unknown = parser.parse_known_args(*args, **kwargs)
     if unknown:
-        from hf_decentral.plugin.run_flags import are_ours
+        from hf_decentral.run.flags import are_ours
 
         if not are_ours(unknown):
             return original(parser, *args, **kwargs)  # reports them
@@ -91,7 +91,7 @@ def _patched(options: Mapping[str, str], script_args: Sequence[str], folder: Pat
 
     @cache
     def patch() -> Patches:
-        from hf_decentral.plugin.run_flags import Flags
+        from hf_decentral.run.flags import Flags
         from hf_decentral.run.patches import Patches
 
         exchange()

@@ -18,16 +18,17 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.disks import find_writers
-from hf_decentral.elastic.handler import loop_without_steps
+from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.engine.all_reduce import comm_hook
 from hf_decentral.engine.gossip_handler import trained_by
 from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, check_same, gather_world
+from hf_decentral.engine.handler import SyncConfig, check_same, gather_world, loop_without_steps
 from hf_decentral.errors import SettingsError
-from hf_decentral.plugin import launch, settings
+from hf_decentral.log import warn_once
 from hf_decentral.plugin.report import RunReport
-from hf_decentral.plugin.run_flags import Flags
 from hf_decentral.plugin.wrapping import choose_bucket_mb
+from hf_decentral.run.flags import Flags
 from hf_decentral.run.methods import Method, wrap
 
 # These wrap models for a plugin or a benchmark, which choose the hook themselves.
@@ -40,7 +41,7 @@ def _warn_of_separate_disks() -> None:
     disks = len(find_writers(folder, rank, gather_world))
     # A read-only folder looks separate to every process, and holds no checkpoint.
     if disks > 1 and rank == 0 and os.access(folder, os.W_OK):
-        launch.warn_once(
+        warn_once(
             f"The hosts do not share {str(folder)!r}. Before you resume, copy the script's checkpoint to "
             "every host: one that finds none may start over, and its model would drift from the others."
         )
@@ -93,10 +94,10 @@ class PlainDDP:
     def _begin(self) -> tuple[AllReduceHandler, RunReport]:
         """Return the handler and the report for all models of the script. Collective."""
         self._flags.apply()
-        run, workers = settings.allreduce_by_default(settings.resolve({})), dist.get_world_size()
+        run, workers = default_to_all_reduce(resolve_settings({})), dist.get_world_size()
         if run.lighthouse:
             raise loop_without_steps()
-        if run.topology != settings.ALLREDUCE:
+        if run.strategy.gossips:
             raise SettingsError(
                 f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a script that "
                 "wraps its model in DistributedDataParallel",
@@ -104,7 +105,7 @@ class PlainDDP:
                 "use the topology allreduce with the averaging int4, or replace the wrapper by "
                 "hf_decentral.decentralize(optimizer)",
             )
-        hosts = None if run.hosts is None else launch.host_numbers(run.hosts, workers)
+        hosts = assign_training_hosts(run.hosts, workers)
         check_same("the averaging and hosts", gather_world(f"{run.averaging}, {hosts}"))
         _warn_of_separate_disks()
         handler = AllReduceHandler(SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb))
@@ -115,9 +116,7 @@ class PlainDDP:
         if self._run is not None and model in self._run[0].models:  # the script's own call
             self._run[1].discard()  # its traffic is unknown
             if slot is not None and hook is not comm_hook:
-                launch.warn_once(
-                    "The averaging is not used: the script registers its own communication hook."
-                )
+                warn_once("The averaging is not used: the script registers its own communication hook.")
         if slot is None:
             original(model, state, hook)
         else:

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch.optim import Adam, AdamW, Optimizer
 
+from hf_decentral.config.settings import Settings
+from hf_decentral.log import warn_once
 from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
-from hf_decentral.plugin import launch
-from hf_decentral.plugin.settings import Settings
 
 CONVERTIBLE = ("accumadam", "accumadamw")
 _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
@@ -31,7 +31,7 @@ def convert_to_accumadam(optimizer: Optimizer, run: Settings) -> None:
         options.append("a replaced step()")
     if type(optimizer) not in (Adam, AdamW) or options:
         given = " with ".join([name, *options[:1]])
-        launch.warn_once(f"--optim has no effect on the script's {given}: only Adam and AdamW are converted.")
+        warn_once(f"--optim has no effect on the script's {given}: only Adam and AdamW are converted.")
         return
     decoupled = isinstance(optimizer, AdamW) or optimizer.defaults.get("decoupled_weight_decay")
     optimizer.__class__ = AccumAdamW if decoupled else AccumAdam
@@ -45,16 +45,14 @@ def convert_to_accumadam(optimizer: Optimizer, run: Settings) -> None:
     optimizer.register_load_state_dict_post_hook(_accept_adam_state)
     if "step" in vars(optimizer):
         _rebind_step(optimizer)
-    launch.warn_once(
-        f"The script's {name} trains as {type(optimizer).__name__}, with its own hyperparameters."
-    )
+    warn_once(f"The script's {name} trains as {type(optimizer).__name__}, with its own hyperparameters.")
 
 
 def _accept_adam_state(optimizer: Optimizer) -> None:
     """Continue from Adam's state with windows of one step, with which AccumAdam is Adam."""
     for group in optimizer.param_groups:
         if "accum" not in group:
-            launch.warn_once("The optimizer's state is Adam's, so training continues as Adam (accum=1).")
+            warn_once("The optimizer's state is Adam's, so training continues as Adam (accum=1).")
             group.update(accum=1, horizon="windows", fused=None)
     for parameter, state in optimizer.state.items():
         if state and "accum_grad" not in state:

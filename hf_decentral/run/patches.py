@@ -21,20 +21,23 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hf_decentral.checkpoint.folder import read_manifest
-from hf_decentral.elastic.handler import loop_without_steps
+from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.config import settings
+from hf_decentral.config.sources import default_to_all_reduce, read_launch_settings
 from hf_decentral.engine.consensus import alive
+from hf_decentral.engine.handler import loop_without_steps
 from hf_decentral.errors import CheckpointError
-from hf_decentral.plugin import launch, settings
+from hf_decentral.log import warn_once
+from hf_decentral.plugin import launch
 from hf_decentral.plugin.devices import use_cpu
-from hf_decentral.plugin.plain_loop import PlainLoop
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.report import finish_reports
-from hf_decentral.plugin.run_flags import Flags
-from hf_decentral.plugin.unmodified import UnmodifiedLoopPlugin
 from hf_decentral.run.ddp import PlainDDP
+from hf_decentral.run.flags import Flags
+from hf_decentral.run.loop import UnmodifiedLoopPlugin
 from hf_decentral.run.methods import Method, wrap
 from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
-from hf_decentral.timing.candidates import PLAIN
+from hf_decentral.run.plain_loop import PlainLoop
 from hf_decentral.trainer.arguments import DecentralizedArguments
 
 
@@ -55,7 +58,7 @@ class Patches:
         self._has_training_args = False
         self._trained_in: int | None = None  # a process id
         self._child_finished = mmap.mmap(-1, 1)  # a flag that forks share
-        settings.named()  # a bad launch file fails before the script loads its data
+        read_launch_settings()  # a bad launch file fails before the script loads its data
         wrap(DecentralizedArguments, "__post_init__", self._init_training_args)
         wrap(PartialState, "__init__", _init_state)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
@@ -120,7 +123,7 @@ class Patches:
             self._converting[accelerator] = plugin.settings
         else:
             self._check_optim(flags)
-            plugin.settings = settings.allreduce_by_default(plugin.settings)
+            plugin.settings = default_to_all_reduce(plugin.settings)
         run = plugin.settings
         if run.lighthouse:
             raise loop_without_steps()
@@ -131,13 +134,13 @@ class Patches:
             PlainLoop(accelerator, run)
             return True
         if run.algorithm:
-            launch.warn_once(
+            warn_once(
                 f"algorithm={run.algorithm} runs with the script's own optimizer, and its state (such as "
                 "outer momentum) restarts whenever all replicas are averaged. To run it as published, "
                 "attach DecentralizedPlugin in the script and use plugin.optimizer()."
             )
-        if not converts and (run.fixed("accum") or run.fixed("horizon")):
-            launch.warn_once("accum and horizon have no effect: the script builds its own optimizer.")
+        if not converts and (run.is_given("accum") or run.is_given("horizon")):
+            warn_once("accum and horizon have no effect: the script builds its own optimizer.")
         plugin.attach(accelerator)
         if not self._plugins:
             wrap(nn.Module, "eval", self._eval)
@@ -172,14 +175,14 @@ class Patches:
 
     def _check_optim(self, flags: dict[str, str]) -> None:
         if "optim" in flags and not self._has_training_args:
-            launch.warn_once(
+            warn_once(
                 f"--optim {flags['optim']} has no effect: the script builds its own optimizer. Only "
                 "accumadam and accumadamw replace it, in an unmodified Accelerate loop."
             )
 
     def _check_variables(self) -> None:
         if late := sorted(name for name, _ in _hub_variables() - self._hub_variables):
-            launch.warn_once(
+            warn_once(
                 f"The script set {', '.join(late)} after hf_decentral had imported transformers, which may "
                 "ignore that. Set it in the shell, or before the script's first import of a library."
             )
@@ -194,7 +197,7 @@ class Patches:
         self._check_used()
         workers = int(os.environ.get("WORLD_SIZE") or 1)
         if workers > 1 and not dist.is_initialized():
-            launch.warn_once(
+            warn_once(
                 f"The {workers} workers do not train together: the script has created no process group, so "
                 "each trains a model of its own."
             )
@@ -206,14 +209,14 @@ class Patches:
         self._checked = True
         self._check_optim(self._flags.applied)
         self._flags.warn_unclaimed()
-        named = {} if self._ddp.used else settings.named()
+        named = {} if self._ddp.used else read_launch_settings()
         shown = [
             f"{name}={value} ({source})"
             for name, (value, source) in named.items()
             if name in ("topology", "algorithm", "averaging", "lighthouse")
         ]
         if shown:
-            launch.warn_once(
+            warn_once(
                 f"{', '.join(shown)} was not used: it applies to models that a Trainer trains, that go "
                 "through accelerator.prepare(), or that are wrapped in DistributedDataParallel."
             )

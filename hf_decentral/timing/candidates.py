@@ -12,8 +12,8 @@ import torch
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import Local, State
-from hf_decentral.codecs.gradient_only import GRADIENT_ONLY
-from hf_decentral.engine.all_reduce import CODES
+from hf_decentral.codecs.formats import FORMATS, GRADIENT_ONLY, PLAIN, QUANTIZED, for_gossip
+from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.engine.bucket import Buckets
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import SettingsError, TopologyError
@@ -26,8 +26,6 @@ from hf_decentral.topology.shards import sharded
 from hf_decentral.topology.spectrum import mean_sent
 from hf_decentral.topology.static import complete
 from hf_decentral.transport import Memory, Pending, Send
-
-ALLREDUCE, PLAIN = "allreduce", "plain"
 
 TOPOLOGIES = (
     "complete",
@@ -43,8 +41,6 @@ TOPOLOGIES = (
 """Of two with the same rounds the first is taken."""
 
 AVERAGINGS = (PLAIN, "bf16", "int8", "int4")
-HOOKS = ("bf16",)
-"""Codecs for which torch has a hook of DistributedDataParallel."""
 
 MOST_REMEMBERED = 4
 """Rounds of a period for which a method such as CHOCO, which keeps two copies of the parameters for each, is
@@ -57,8 +53,9 @@ _ANY_SIZE = 4.0  # MB of a bucket, which decides nothing here
 ENCODE_PASSES, DECODE_PASSES = 6, 3
 """Reads and writes of all parameters to encode with error feedback, and to add a decoded message."""
 
-_LOW_BIT_PASSES = {"int2": (39, 9), "int1": (31, 9)}  # the same of LowBitQuantizer, which is not compiled
-_LOW_BIT_ENCODING = 2.5  # its time over that of int4, on a CPU; decoding takes about as long
+_LOW_BIT_ENCODING = (
+    2.5  # the time of LowBitQuantizer over that of int4, on a CPU; decoding takes about as long
+)
 
 
 @dataclass(frozen=True)
@@ -147,10 +144,9 @@ def gradient_coding(measured: Measured, code: str) -> Coding:
     share = bytes_per_number(shapes, code, measured.workers, measured.about.get("backend") == "gloo") / width
     if known := work.gradient_codings.get(code) or work.codings.get(code):
         return replace(known, payload=share)
-    if code in GRADIENT_ONLY and (known := work.codings.get("int4")):
+    if known := work.codings.get(for_gossip(code)):
         return Coding(share, _LOW_BIT_ENCODING * known.before_seconds, known.after_seconds)
-    passes = _LOW_BIT_PASSES.get(code, (ENCODE_PASSES, DECODE_PASSES))
-    return Coding(share, *passes).times(work.local_seconds / STEP_PASSES)
+    return Coding(share, *FORMATS[code].passes).times(work.local_seconds / STEP_PASSES)
 
 
 @dataclass(frozen=True)
@@ -224,8 +220,9 @@ def candidates(
 
 def _compressions(measured: Measured) -> list[str]:
     """Return how All-Reduce can compress gradients; on a single host they are not quantized."""
-    hooks = [name for name in HOOKS if payload(name, dtype_of(measured)).share < 1]
-    return [*hooks, *CODES] if len(set(measured.hosts)) > 1 else hooks
+    unquantized = (name for name in FORMATS if name not in QUANTIZED)
+    hooks = [name for name in unquantized if payload(name, dtype_of(measured)).share < 1]
+    return [*hooks, *QUANTIZED] if len(set(measured.hosts)) > 1 else hooks
 
 
 def _unused_low_bits(measured: Measured, names: Sequence[str], averagings: Sequence[str]) -> dict[str, str]:

@@ -14,8 +14,8 @@ from hf_decentral import averaging
 from hf_decentral.averaging import Joined, State
 from hf_decentral.rounds import Round
 from hf_decentral.timing.measured import Coding
-from hf_decentral.timing.timers import now
 from hf_decentral.transport.combine import Combiner, decoded_sum
+from hf_decentral.transport.stopwatch import now
 from hf_decentral.transport.wire import Send
 
 METHODS = ("bf16", "fp16", "int8", "int4")

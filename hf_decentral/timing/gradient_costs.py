@@ -9,8 +9,9 @@ from typing import cast
 
 import torch
 
+from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.low_bit import LowBitQuantizer
-from hf_decentral.codecs.quantizer import BITS, Quantizer
+from hf_decentral.codecs.quantizer import Quantizer
 from hf_decentral.codecs.tiles import Piece, cut, piece_size
 from hf_decentral.timing.codec_costs import Part, timed
 from hf_decentral.timing.measured import Coding, Shapes
@@ -36,7 +37,7 @@ def transformer_shapes(parameters: float) -> Shapes:
 @lru_cache(maxsize=256)
 def _pieces(shapes: Shapes, code: str, workers: int, on_cpu: bool) -> list[Piece]:
     named = {str(k): shape for k, shape in enumerate(reversed(shapes))}
-    return cut(named, piece_size(sum(map(math.prod, shapes)), on_cpu), workers, BITS[code])
+    return cut(named, piece_size(sum(map(math.prod, shapes)), on_cpu), workers, QUANTIZED[code])
 
 
 def bytes_per_number(shapes: Shapes, code: str, workers: int, on_cpu: bool) -> float:
@@ -60,14 +61,14 @@ def gradient_costs(
         together: waits for all workers, so that they share processors and memory as in a run. Collective.
     """
     codings, on_cpu = {}, device.type == "cpu"
-    for code in BITS:
+    for code in QUANTIZED:
         together()
         payload = bytes_per_number(shapes, code, workers, on_cpu) / dtype.itemsize
         sizes = {p: math.prod(p.shape) for p in _pieces(shapes, code, workers, on_cpu) if p.bits}
         codings[code] = Coding(payload)
         if sizes:
             largest = max(sizes, key=sizes.__getitem__)
-            times = timed([_round_trip(largest, device)], seconds / len(BITS), device)
+            times = timed([_round_trip(largest, device)], seconds / len(QUANTIZED), device)
             codings[code] = Coding(payload, *times).times(sum(sizes.values()) / sizes[largest])
     return codings
 

@@ -13,10 +13,12 @@ from pathlib import Path
 from textwrap import wrap
 from typing import NamedTuple
 
-from hf_decentral.codecs.gradient_only import GRADIENT_ONLY
+from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, describe_format
+from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import lacking, out_of_range
+from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.timing.assumed import MOST_WORKERS, check_even, laid_out, per_host
-from hf_decentral.timing.candidates import ALLREDUCE, PLAIN, Candidate, candidates
+from hf_decentral.timing.candidates import Candidate, candidates
 from hf_decentral.timing.measured import Measured
 from hf_decentral.timing.predict import Prediction, changed, predict, seconds
 from hf_decentral.timing.prices import GOSSIP, checked, steps_to_same_loss
@@ -63,14 +65,7 @@ def best(rows: Sequence[Prediction]) -> Prediction:
 def called(row: Prediction | Point | Recommendation) -> str:
     """A configuration in words."""
     if row.topology == ALLREDUCE:
-        bits = {
-            PLAIN: "",
-            "int8": " in 8 bits",
-            "int4": " in 4 bits",
-            "int2": " in 2 bits",
-            "int1": " in 1 bit",
-        }
-        return f"All-Reduce{bits.get(row.codec, f' in {row.codec}')}"
+        return describe_format(row.codec)
     return row.topology if row.codec == PLAIN else f"{row.topology} with {row.codec}"
 
 
@@ -381,7 +376,7 @@ def launch_file(measured: Measured, advice: Recommendation) -> str:
         settings["averaging"] = f"'{advice.codec}'" if "(" in advice.codec else advice.codec
     each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
     if several:
-        settings["comm_timeout"] = "600"
+        settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"
     text = _LAUNCH.format(
         machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
         advice=called(advice),

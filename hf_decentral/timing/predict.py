@@ -11,11 +11,11 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+from hf_decentral.codecs.formats import PLAIN, QUANTIZED
 from hf_decentral.codecs.tiles import piece_size
-from hf_decentral.engine.all_reduce import CODES
 from hf_decentral.engine.bucket import MOST
 from hf_decentral.timing.assumed import per_host
-from hf_decentral.timing.candidates import PLAIN, Candidate, coding, dtype_of, gradient_coding, payload
+from hf_decentral.timing.candidates import Candidate, coding, dtype_of, gradient_coding, payload
 from hf_decentral.timing.codec_costs import BUCKET_BYTES
 from hf_decentral.timing.iteration import DDP_BUCKET, MIB, Method, Timing, step_seconds, timing
 from hf_decentral.timing.measured import Coding, Measured
@@ -168,7 +168,7 @@ def _steps(measured: Measured) -> int:
 
 def method(measured: Measured, candidate: Candidate) -> Method:
     """A candidate as a :class:`Method`."""
-    if candidate.rounds is None and candidate.averaging in CODES:
+    if candidate.rounds is None and candidate.averaging in QUANTIZED:
         return _quantized(measured, candidate.averaging)
     plain = candidate.averaging == PLAIN
     coded = None if plain else coding(measured, candidate.averaging)

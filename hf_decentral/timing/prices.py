@@ -9,42 +9,27 @@ import math
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.gradient_only import GRADIENT_ONLY, check_for_gossip
+from hf_decentral.codecs.formats import FORMATS, GRADIENT_ONLY, PLAIN, QUANTIZED, StepRatio, check_for_gossip
+from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
 from hf_decentral.files import read_config
-from hf_decentral.timing.candidates import ALLREDUCE, PLAIN
 
 GOSSIP = "gossip"
 CONDITIONS = "2,000 steps of a 1 M GPT-2"
 """Where :data:`PRICES` were measured; other models and lengths have other prices."""
 
 
-class Price(NamedTuple):
-    """Optimizer steps to All-Reduce's loss, relative to All-Reduce.
-
-    Attributes:
-        steps: the factor.
-        spread: in which it lies, as far as is known.
-        source: what was measured.
-    """
-
-    steps: float
-    spread: str
-    source: str
-
-
-PRICES: Mapping[str, Price] = {
-    ALLREDUCE: Price(1.0, "1", "the unit; bf16 is taken to lose nothing"),
-    "allreduce+int8": Price(1.0, "1 to 1.03", "taken to be no worse than int4"),
-    "allreduce+int4": Price(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"),
-    "allreduce+int2": Price(1.03, "1 to 1.06", "up to 0.4 % above All-Reduce's loss, in larger batches"),
-    "allreduce+int1": Price(1.14, "1 to 1.15", "up to 1.7 % above All-Reduce's loss, in larger batches"),
-    GOSSIP: Price(1.3, "1.25 to 1.4", "`complete` and `aer` 3.3 to 4.0 % above All-Reduce's loss, 3 seeds"),
-    "every": Price(1.4, "1.35 to 1.5", "`every(4, …)` another 1.3 % above, 500 steps, 3 seeds"),
+PRICES: Mapping[str, StepRatio] = {
+    ALLREDUCE: FORMATS[PLAIN].step_ratio,
+    **{f"{ALLREDUCE}+{name}": FORMATS[name].step_ratio for name in QUANTIZED},
+    GOSSIP: StepRatio(
+        1.3, "1.25 to 1.4", "`complete` and `aer` 3.3 to 4.0 % above All-Reduce's loss, 3 seeds"
+    ),
+    "every": StepRatio(1.4, "1.35 to 1.5", "`every(4, …)` another 1.3 % above, 500 steps, 3 seeds"),
 }
 """By the kind of method, from runs of a GPT-2 with 1.06 M parameters on 4 workers, 2,000 steps of 512 tokens.
 Half the steps cost All-Reduce 9 % of loss there, so ``p`` percent are ``2^(p / 9)`` times as many steps."""

@@ -21,10 +21,10 @@ from hf_decentral.errors import out_of_range
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.links import Links
 from hf_decentral.timing.measured import Line, Probed, Row, collective, line, row
-from hf_decentral.timing.timers import now
 from hf_decentral.topology.base import hosts_members
 from hf_decentral.transport.lost import Notes, cause_of, of_the_wire
 from hf_decentral.transport.processes import backend, carried_from
+from hf_decentral.transport.stopwatch import now
 
 LARGE_BYTES, MOST_BYTES = 4 * 2**20, 64 * 2**20
 """Limits of the largest message, whatever the size of the model."""

@@ -21,8 +21,8 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hf_decentral.engine.hooks import ModelHook
+from hf_decentral.transport.stopwatch import DEVICES_WITH_STREAMS
 
-_STREAMS = ("cuda", "xpu", "npu")
 """Asynchronous devices whose modules in torch have events with times."""
 
 Mark = Any
@@ -34,7 +34,7 @@ class Timer:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._module = torch.get_device_module(device) if device.type in _STREAMS else None
+        self._module = torch.get_device_module(device) if device.type in DEVICES_WITH_STREAMS else None
 
     def mark(self) -> Mark:
         """This moment."""
@@ -54,18 +54,6 @@ class Timer:
     def passed(self, mark: Mark) -> bool:
         """Whether a moment has come; waits for nothing."""
         return self._module is None or bool(mark.query())
-
-
-def now(device: torch.device) -> float:
-    """Return the processor's clock in seconds, once the device's current stream has finished its work.
-
-    An exchange on another stream goes on, as it does between two steps.
-    """
-    if device.type in _STREAMS:
-        torch.get_device_module(device).current_stream(device).synchronize()
-    elif device.type != "cpu":
-        torch.accelerator.synchronize(device)
-    return time.perf_counter()
 
 
 MOST_RECORDS = 1000

@@ -14,20 +14,21 @@ from typing import Any
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
 
+from hf_decentral.config.options import option
+from hf_decentral.config.settings import SettingFlags, Settings, read_flags
+from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.errors import SettingsError, unknown_name
-from hf_decentral.optimizers import algorithms, table
-from hf_decentral.plugin import launch, settings
+from hf_decentral.log import warn_once
+from hf_decentral.optimizers import table
 from hf_decentral.plugin.devices import use_cpu
-from hf_decentral.plugin.flags import option
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.settings import ALLREDUCE, Settings
 
 STOCK = tuple(name.value for name in OptimizerNames)
 logger = logging.getLogger(__name__)
 
 
 @dataclass(repr=False)
-class DecentralizedArguments:
+class DecentralizedArguments(SettingFlags):
     """The arguments beyond those of transformers; ``--help`` explains each.
 
     What is left out comes from the environment (``DECENTRAL_TOPOLOGY`` ...), the file named by
@@ -40,43 +41,9 @@ class DecentralizedArguments:
         "topology, each of them averages with neighbours.",
         TrainingArguments.default_optim,
     )
-    topology: str | None = option(
-        "Who averages parameters with whom: aer, hierarchical, complete, one_peer_exponential, base_graph, "
-        "ring; or a schedule of such names, 'every(8, ring)' or 'then(complete, 500, aer)'; or auto, chosen "
-        "after measuring the first steps; or allreduce, the stock Trainer's. `hf-decentral topology show` "
-        "shows what each sends."
-    )
-    algorithm: str | None = option(
-        "An algorithm from the literature: slowmo, diloco, sgp, oldsgd, d2, choco, ... It sets what is not "
-        "given here. `hf-decentral algorithms` lists them all. Without --optim its optimizer is used."
-    )
-    period: int | None = option("Steps from one round of the algorithm to the next. Default: its own.")
-    delay: int | None = option("Local steps that an exchange may take. Default: that of the order.")
-    accum: int | None = option(
-        "Optimizer steps from which accumadam(w) gathers gradients to update its moments. Default: 4."
-    )
-    horizon: str | None = option(
-        "What the betas of accumadam(w) count: windows (as published) or steps. Default: windows."
-    )
     embedding_scale: float | None = option(
         "Learning rate of the embeddings as a multiple of --learning_rate; in short runs with gossip try the "
         "number of workers."
-    )
-    averaging: str | None = option(
-        "What is sent: plain (default), bf16, int8, int4; int2, int1 (allreduce); top_k(0.01), ... (gossip)."
-    )
-    order: str | None = option(
-        "When to average: awc (during the next gradient), atc (after the step) or cta (before the gradient)."
-    )
-    comm_timeout: float | None = option("Longest wait for a neighbour, in seconds. Default: 600.")
-    hosts: str | None = option("Number of hosts, or the workers of each, as 4,4,2. Default: detected.")
-    workers_per_host: int | None = option("Workers on each host, beside the number of hosts.")
-    bucket_mb: float | None = option("Parameters are exchanged in pieces of so many megabytes. Default: 4.")
-    cluster: str | None = option(
-        "File of `hf-decentral calibrate` for --topology auto. Default: it measures the first steps instead."
-    )
-    write_cluster: str | None = option(
-        "File to which --topology auto writes what it measured, for `hf-decentral plan --cluster`."
     )
     save_workers: bool = option(
         "Whether checkpoints have each worker's weights, moments and random numbers besides the consensus, "
@@ -87,23 +54,17 @@ class DecentralizedArguments:
         "Whether to log an estimate of the consensus distance.",
         True,
     )
-    lighthouse: str | None = option("HOST:PORT of `hf-decentral lighthouse`: training survives lost hosts.")
-    slot: int | None = option("With a lighthouse, the number of this host, from 0.")
-    slots: int | None = option("With a lighthouse, the number of hosts.")
-    join_timeout: float | None = option(
-        "With a lighthouse, seconds to wait for a majority or for a host that compiles. Default: 1800."
-    )
 
     def __post_init__(self) -> None:
         adopt_optimizer(self)
         name = checked(self.optim)
-        settle(self)  # type: ignore[arg-type]  # settings that do not go together end here already
+        settle(self)  # settings that do not go together end here already
         if not getattr(self, "use_cpu", False):
             self.use_cpu = use_cpu(getattr(self, "ddp_backend", None))
         ours = is_ours(name)
         # Transformers would refuse a name that it does not know.
         self.optim = "adamw_torch" if ours else name
-        super().__post_init__()  # type: ignore[misc]  # TrainingArguments comes next in the classes below
+        super().__post_init__()  # TrainingArguments comes next in the classes below
         if ours:
             self.optim = name
 
@@ -113,7 +74,7 @@ class DecentralizedArguments:
     def set_optimizer(self, name: Any = "adamw_torch", **others: Any) -> Any:
         """As in transformers, for our names too."""
         name = checked(name)
-        super().set_optimizer("adamw_torch" if is_ours(name) else name, **others)  # type: ignore[misc]
+        super().set_optimizer("adamw_torch" if is_ours(name) else name, **others)
         if is_ours(name):
             self.optim = name
         return self
@@ -137,16 +98,19 @@ def _name(optim: Any) -> str:
 
 def adopt_optimizer(args: Any) -> None:
     """Replace the default optimizer by an algorithm's, and say so: the default may have been spelled out."""
-    algorithm = settings.resolve(_given(args)).algorithm
-    if not algorithm or _name(args.optim) != str(TrainingArguments.default_optim):
+    run = resolve_settings(read_flags(args))
+    algorithm = run.build_algorithm()
+    if algorithm is None or _name(args.optim) != str(TrainingArguments.default_optim):
         return
-    name = algorithms.build(algorithm).optimizer
-    message = f"algorithm={algorithm} trains with --optim {name}; any name but {args.optim} overrides that."
+    name = algorithm.optimizer
+    message = (
+        f"algorithm={run.algorithm} trains with --optim {name}; any name but {args.optim} overrides that."
+    )
     adam = ("adam_beta1", "adam_beta2", "adam_epsilon")
     changed = [flag for flag in adam if getattr(args, flag) != getattr(TrainingArguments, flag)]
     if changed and "betas" not in table.settings_of(name):
         message += f" It ignores --{', --'.join(changed)}; the algorithm's own are arguments of --averaging."
-    launch.warn_once(message)
+    warn_once(message)
     args.optim = args._adopted_optim = name
 
 
@@ -158,7 +122,7 @@ def may_revert_optimizer(args: Any) -> bool:
 
 def revert_optimizer(args: Any) -> None:
     """Go back to the default optimizer, with which release c773a21 trained such an algorithm."""
-    launch.warn_once(f"The checkpoint holds the state of AdamW, which replaces --optim {_name(args.optim)}.")
+    warn_once(f"The checkpoint holds the state of AdamW, which replaces --optim {_name(args.optim)}.")
     args.optim = OptimizerNames(TrainingArguments.default_optim)
 
 
@@ -208,19 +172,15 @@ def _optim_args(text: str | None) -> dict[str, Any]:
     return values
 
 
-def _given(args: TrainingArguments) -> dict[str, Any]:
-    return {name: getattr(args, name, None) for name in settings.NAMES}
-
-
 def settle(args: TrainingArguments) -> Settings:
     """How a run with these arguments (ours, or those of transformers) averages, and who said so."""
-    run = settings.resolve(_given(args))
-    return run if is_ours(args.optim) else settings.allreduce_by_default(run)
+    run = resolve_settings(read_flags(args))
+    return run if is_ours(args.optim) else default_to_all_reduce(run)
 
 
 def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
     """The plugin of a run with these arguments, not yet attached."""
-    plugin = DecentralizedPlugin(**_given(args))
+    plugin = DecentralizedPlugin(**read_flags(args))
     plugin.settings = settle(args)
     return plugin
 
@@ -228,8 +188,8 @@ def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
 def warn_where_stock(plugin: DecentralizedPlugin, args: TrainingArguments) -> None:
     """Say on worker 0 that the workers train with All-Reduce, where nobody has asked for that, and that the
     stock Trainer leaves out the weights."""
-    named = plugin.settings.fixed("topology") or plugin.averaging != Settings.averaging
-    if plugin.topology == ALLREDUCE and not named and plugin.workers > 1 and args.process_index == 0:
+    named = plugin.settings.is_given("topology") or plugin.averaging != Settings.averaging
+    if not plugin.gossips and not named and plugin.workers > 1 and args.process_index == 0:
         logger.warning(
             "nobody named a topology, so --optim %s stays with All-Reduce; with --topology aer the workers "
             "average with neighbours",

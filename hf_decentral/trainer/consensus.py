@@ -11,8 +11,7 @@ from torch import nn
 from transformers import TrainerCallback
 
 from hf_decentral.plugin.auto import Chosen
-from hf_decentral.plugin.distance import estimate_distance
-from hf_decentral.plugin.meter import Meter
+from hf_decentral.plugin.meter import Meter, estimate_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.lockstep import gather_for
 

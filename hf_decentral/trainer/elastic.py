@@ -13,11 +13,10 @@ from transformers.trainer import TRAINING_ARGS_NAME
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
-from hf_decentral.elastic.configs import digest
-from hf_decentral.elastic.data import check_indexed, describe_rows, shard
-from hf_decentral.elastic.dealing import deal_batches
+from hf_decentral.elastic.configs import describe_rows, digest
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.errors import LeftBehind
+from hf_decentral.plugin.dealing import check_indexed, deal_batches, shard_dataset
 from hf_decentral.plugin.elastic import unsupported
 from hf_decentral.trainer.saving import complete
 
@@ -107,7 +106,9 @@ class ElasticTraining:
         """Return this slot's share of the batches that DDP would read."""
         trainer, config = self._trainer, self._handler.elastic
         seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
-        loader = deal_batches(build, trainer.accelerator, config, lambda: seed, lambda: self._epoch)
+        loader = deal_batches(
+            build, trainer.accelerator, trainer.plugin.settings, lambda: seed, lambda: self._epoch
+        )
         if loader is not None:
             return loader
         logger.warning(
@@ -116,7 +117,7 @@ class ElasticTraining:
             *(config.slot, config.slots),
         )
         whole = trainer.train_dataset
-        own = trainer.train_dataset = shard(whole, config.slot, config.slots)
+        own = trainer.train_dataset = shard_dataset(whole, config.slot, config.slots)
         try:
             loader = build()
         finally:
@@ -168,7 +169,7 @@ class ElasticTraining:
         if self._handler.started_run and step == 0 and self._resume:
             logger.warning("No host has a checkpoint to resume from. Starting at step 0.")
         self._saved = 0
-        self._handler.save = partial(trainer._save_last, trainer.model, None)
+        self._handler.save_on_signal = partial(trainer._save_last, trainer.model, None)
         _trained_in.add(self._own)
         # Logged losses are means over the steps that this host took.
         trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + step - counted

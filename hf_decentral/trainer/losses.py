@@ -7,7 +7,7 @@ from typing import Any
 
 from transformers import Trainer
 
-from hf_decentral.plugin import launch
+from hf_decentral.log import warn_once
 
 
 def warn_if_multiplied(trainer: Any) -> None:
@@ -27,7 +27,7 @@ def warn_if_multiplied(trainer: Any) -> None:
     model = model.get_base_model() if hasattr(model, "get_base_model") else model
     if ignores_label_count(model):
         here = "This run logs the true mean" if gossips else "That holds for this run"
-        launch.warn_once(
+        warn_once(
             f"{type(model).__name__} ignores num_items_in_batch, so under All-Reduce transformers multiplies "
             f"its training loss and gradients by the {plugin.processes} processes. {here}. To compare "
             "losses, run All-Reduce with --average_tokens_across_devices false."

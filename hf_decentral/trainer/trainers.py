@@ -21,12 +21,11 @@ from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.folder import Gather, Saving, lacks_mean
 from hf_decentral.checkpoint.state import about
 from hf_decentral.errors import LaunchError, SettingsError
+from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table
-from hf_decentral.plugin import launch
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving
 from hf_decentral.trainer.consensus import Consensus, Report
 from hf_decentral.trainer.disks import SavesOnEachDisk
-from hf_decentral.trainer.elastic import ElasticTraining
 from hf_decentral.trainer.preemption import Preemptible, leaving_out_model
 from hf_decentral.trainer.residuals import KeptResiduals
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
@@ -78,7 +77,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
                 "topology allreduce with plain averaging",
             )
         if arguments.is_ours(self.args.optim) and (self.optimizer or self.optimizer_cls_and_kwargs):
-            launch.warn_once(
+            warn_once(
                 f"--optim {self.args.optim} is not used: the script passes its own optimizer to the Trainer."
             )
         # On the instance: axolotl compiles the source of the first two again, and replaces them in the class.
@@ -105,6 +104,8 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             save = partial(self._save_together, save)
         self._save_checkpoint = save  # type: ignore[method-assign]
         if self.plugin.elastic is not None:
+            from hf_decentral.trainer.elastic import ElasticTraining  # only such a run loads elastic/
+
             ElasticTraining(self, self.plugin.elastic)
 
     def create_accelerator_and_postprocess(self) -> None:

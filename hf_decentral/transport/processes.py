@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.errors import LaunchError, MismatchError, PeerLost, by_worker
+from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import Shards, sharded
 from hf_decentral.transport.background import Background, on_gossip_stream, on_stream
@@ -108,7 +109,7 @@ class Processes:
 
     def __init__(
         self,
-        deadline_seconds: float = 600.0,
+        deadline_seconds: float = COMM_TIMEOUT,
         mesh: DeviceMesh | None = None,
         *,
         groups: Groups | None = None,

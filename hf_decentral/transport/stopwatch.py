@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+DEVICES_WITH_STREAMS = ("cuda", "xpu", "npu")
+
 
 class Stopwatch:
     """Times spans on the host, or between events of the current stream if ``on_gpu``."""
@@ -52,3 +54,15 @@ class Stopwatch:
         began = self.mark()
         yield
         self.add_since(began)
+
+
+def now(device: torch.device) -> float:
+    """Return the processor's clock in seconds, once the device's current stream has finished its work.
+
+    An exchange on another stream goes on, as it does between two steps.
+    """
+    if device.type in DEVICES_WITH_STREAMS:
+        torch.get_device_module(device).current_stream(device).synchronize()
+    elif device.type != "cpu":
+        torch.accelerator.synchronize(device)
+    return time.perf_counter()

@@ -27,8 +27,9 @@ from transformers import HfArgumentParser
 
 from hf_decentral import pictures, plan
 from hf_decentral.bench.variants import TABLE
+from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.timing import measured
-from hf_decentral.timing.candidates import ALLREDUCE, PLAIN
 from hf_decentral.timing.planning import WORTH, best
 from hf_decentral.timing.predict import Prediction
 

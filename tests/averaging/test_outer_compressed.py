@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from hf_decentral import averaging, decentralize, gossip
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.optimizers import algorithms
-from hf_decentral.plugin.settings import resolve
 from hf_decentral.simulator import simulate
 from hf_decentral.transport import Memory
 from tests.averaging.test_outer import SIZE, START, WORKERS, H, engine, local, nesterov, same
@@ -134,8 +134,8 @@ def test_uncompressed_checkpoints_keep_their_format_and_meaning():
 @pytest.mark.parametrize("name", ["diloco", "streaming_diloco"])
 def test_a_codec_beside_the_algorithm_is_short_for_its_method(name):
     for given in ("int4", f"{name}(int4)"):
-        assert resolve({"algorithm": name, "averaging": given}, {}).averaging == f"{name}(int4)"
-    assert resolve({"algorithm": name}, {"DECENTRAL_AVERAGING": "int4"}).averaging == name
+        assert resolve_settings({"algorithm": name, "averaging": given}, {}).averaging == f"{name}(int4)"
+    assert resolve_settings({"algorithm": name}, {"DECENTRAL_AVERAGING": "int4"}).averaging == name
     tuned = algorithms.build(name).using(averaging=f"{name}(int8, 1, 0.5)")
     assert tuned.using(averaging="int4; *.b: own").averaging == f"{name}(int4, 1, 0.5); *.b: own"
     with pytest.raises(SettingsError, match="one of int4, int8"):

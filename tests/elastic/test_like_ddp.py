@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader, Dataset, WeightedRandomSampler
 from transformers import Trainer, TrainingArguments
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.elastic.data import shard
+from hf_decentral.plugin.dealing import shard_dataset
 from tests import processes
 from tests.elastic import hosts
 from tests.plugin import loops
@@ -165,7 +165,7 @@ def test_rows_weights_buffers_and_logged_losses(tmp_path):
 
 
 def test_a_share_of_a_data_set_has_all_classes_though_they_take_turns():
-    shares = [list(shard(range(900), slot, 3)) for slot in range(3)]
+    shares = [list(shard_dataset(range(900), slot, 3)) for slot in range(3)]
     assert sorted(row for share in shares for row in share) == list(range(900))
     for share in shares:
         assert share == sorted(share) and min(torch.tensor(share).remainder(3).bincount(minlength=3)) > 75

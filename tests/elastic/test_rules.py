@@ -14,13 +14,14 @@ from torch import nn
 from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel
 
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.elastic import quorum
 from hf_decentral.elastic.configs import describe_configs
-from hf_decentral.elastic.data import shard, step_batches
 from hf_decentral.engine.handler import SyncConfig
 from hf_decentral.errors import DataError, SettingsError
+from hf_decentral.plugin.dealing import shard_dataset
 from hf_decentral.plugin.elastic import make_handler
-from hf_decentral.plugin.settings import resolve
+from hf_decentral.plugin.loop import step_batches
 
 OLD, NEW = [4, 4, "group"], [5, 5, "group"]
 STORES = [f"192.0.2.{slot}:1" for slot in range(3)]
@@ -134,9 +135,13 @@ def test_a_returning_host_continues_the_shuffled_order(processes):
 
 
 def test_shares_are_equally_long_and_cover_the_data():
-    assert [list(shard(list("abcd"), slot, 3)) for slot in range(3)] == [["c", "b"], ["a", "d"], ["b", "a"]]
+    assert [list(shard_dataset(list("abcd"), slot, 3)) for slot in range(3)] == [
+        ["c", "b"],
+        ["a", "d"],
+        ["b", "a"],
+    ]
     with pytest.raises(DataError, match="without streaming"):
-        shard(iter("abcd"), 0, 3)
+        shard_dataset(iter("abcd"), 0, 3)
 
 
 @pytest.mark.parametrize(
@@ -158,7 +163,8 @@ def test_shares_are_equally_long_and_cover_the_data():
 def test_what_cannot_survive_is_refused(settings, message):
     with pytest.raises(SettingsError, match=message):
         make_handler(
-            resolve({"lighthouse": "localhost", "slot": 0, "slots": 3, **settings}, {}), SyncConfig(1)
+            resolve_settings({"lighthouse": "localhost", "slot": 0, "slots": 3, **settings}, {}),
+            SyncConfig(1),
         )
 
 

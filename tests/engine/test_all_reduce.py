@@ -7,7 +7,8 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.engine.all_reduce import CODES, CodedAllReduce
+from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.engine.all_reduce import CodedAllReduce
 from hf_decentral.engine.reduction import SimulatedAllReduce
 from hf_decentral.errors import SettingsError
 from tests.engine.test_all_reduce_faults import Given, mean_of, noise, wrapped
@@ -98,7 +99,7 @@ def reduced_twice(rank: int, code: str) -> list[list[torch.Tensor]]:
     return [mean_of(model, *gradients_of(rank, step)) for step in range(2)]
 
 
-@pytest.mark.parametrize("code", CODES)
+@pytest.mark.parametrize("code", QUANTIZED)
 def test_workers_of_one_process_get_what_processes_get(code: str):
     results = run(3, reduced_twice, code)
     simulated = SimulatedAllReduce(code, [(str(shape), torch.empty(3, *shape)) for shape in SHAPES])

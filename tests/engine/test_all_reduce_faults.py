@@ -10,11 +10,12 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.engine.all_reduce import CODES, CodedAllReduce
+from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.engine.all_reduce import CodedAllReduce
 from hf_decentral.errors import CheckpointError, ParameterError, PeerLost
 from tests.processes import outcomes, run
 
-pytestmark = [pytest.mark.processes, pytest.mark.parametrize("code", CODES)]
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("code", QUANTIZED)]
 SIDE = 256  # smaller matrices would be sent in 4 bits whatever the code
 SQUARE = SIDE, SIDE
 
@@ -52,7 +53,7 @@ def spectral(seed):
 
 
 def probe(code):
-    return noise if CODES[code] >= 4 else spectral
+    return noise if QUANTIZED[code] >= 4 else spectral
 
 
 def small_beside_large(rank, code):
@@ -189,7 +190,7 @@ def peaked_in_turns(rank, code):
 def test_residuals_build_up_beside_peaks_and_while_a_parameter_is_unused(code):
     (missing, one), (_, other) = run(2, peaked_in_turns, code)
     torch.testing.assert_close(missing, (one + other) / 2, rtol=0, atol=1e-3)
-    if CODES[code] >= 4:
+    if QUANTIZED[code] >= 4:
         assert missing.abs().max() < 0.08  # half a step; each entry sums to 0.3
     else:
         assert missing.diagonal().mean() < 32  # each of two hops carries 4 of a tile's 64 peaks in a step

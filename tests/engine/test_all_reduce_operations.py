@@ -8,7 +8,8 @@ import torch.distributed as dist
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from hf_decentral.engine.all_reduce import CODES, CodedAllReduce
+from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.engine.all_reduce import CodedAllReduce
 from hf_decentral.transport.background import Background
 from tests.operations import Operations
 from tests.processes import run
@@ -49,4 +50,4 @@ def test_eager_operations_stay_in_their_budget_for_any_number_of_hosts(code, bud
     print(code, "operations and bits per parameter, by hosts:", results)
     operations, bits = zip(*results.values(), strict=True)
     assert 500 < min(operations) == max(operations) <= budget
-    assert min(bits) > CODES[code] and max(bits) < most
+    assert min(bits) > QUANTIZED[code] and max(bits) < most

@@ -6,7 +6,7 @@ import random
 import pytest
 import torch
 
-from hf_decentral.codecs.quantizer import BITS
+from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.tiles import bits_per_number, cut
 from hf_decentral.engine.all_reduce import mean_in_codes
 from hf_decentral.engine.reduction import Reduction, SimulatedAllReduce
@@ -35,10 +35,10 @@ def test_it_follows_the_float64_oracle(code):
         expected = []
         for owner in range(3):
             for worker in {0, 1, 2} - {owner}:
-                sent = rounded(residuals[worker, owner], BITS[code])
+                sent = rounded(residuals[worker, owner], QUANTIZED[code])
                 residuals[worker, owner] -= sent
                 residuals[owner, owner] += sent
-            expected.append(rounded(residuals[owner, owner], BITS[code]))
+            expected.append(rounded(residuals[owner, owner], QUANTIZED[code]))
             residuals[owner, owner] -= expected[-1]
         simulated.reduce_({"w": gradients})
         torch.testing.assert_close(gradients[0].double(), torch.cat(expected) / 3, rtol=1e-6, atol=0)
@@ -67,7 +67,7 @@ def test_tiles_hold_every_number_once(seed, bits):
     torch.testing.assert_close(back, flat, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("code", BITS)
+@pytest.mark.parametrize("code", QUANTIZED)
 @pytest.mark.parametrize("workers", [1, 2, 5])
 def test_means_and_residuals_add_up_to_the_gradients(code, workers):
     """Also where a worker's own gradient is always zero, and it only adds up those of the others."""

@@ -16,6 +16,7 @@ import pytest
 import torch
 
 from hf_decentral.cli import main
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.launch import addresses, checks, devices, messages, settings
 from hf_decentral.launch.messages import Check, Failure, Link, Machine, Offer, Program
@@ -24,7 +25,6 @@ from hf_decentral.launch.probe import STALLS
 from hf_decentral.launch.script import describe_program
 from hf_decentral.launch.supervisor import find_cause
 from hf_decentral.launch.workers import Exit
-from hf_decentral.plugin import settings as worker_settings
 
 PROGRAM = Program("train.py", "1234", ["--lr", "1"], {}, {"torch": "2.13.0"}, {})
 FIRST = Machine("a", "alpha", "/", "192.0.2.1", 40001, [], 8, 1, PROGRAM, 0)
@@ -120,7 +120,7 @@ def test_a_dry_run_with_elastic_names_the_lighthouse_and_the_slots(typed):
         ({"topology": "ring"}, {}, ("ring", "plain")),
         ({}, {"topology": "ring"}, ("ring", "plain")),
         ({}, {"topology": "allreduce"}, ("allreduce", "plain")),
-        ({}, {"algorithm": "dpsgd"}, (worker_settings.resolve({"algorithm": "dpsgd"}, {}).topology, "plain")),
+        ({}, {"algorithm": "dpsgd"}, (resolve_settings({"algorithm": "dpsgd"}, {}).topology, "plain")),
         ({}, {"optim": "accumadam"}, ("aer", "plain")),
     ],
 )

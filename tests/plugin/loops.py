@@ -11,8 +11,8 @@ from accelerate.state import AcceleratorState, GradientState, PartialState
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from hf_decentral.config.settings import NAMES
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.settings import NAMES
 
 ROWS, WIDTH = 64, 6
 

@@ -7,9 +7,9 @@ import math
 import pytest
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers.algorithms import TABLE, build
-from hf_decentral.plugin.settings import resolve
 from hf_decentral.topology import build as build_topology
 from tests.plugin.loops import accelerator, data, model
 from tests.processes import run
@@ -53,26 +53,26 @@ def test_each_trains_on_real_processes() -> None:
 
 
 def test_an_algorithm_says_what_was_not_given() -> None:
-    settings = resolve({"algorithm": "slowmo"}, {})
+    settings = resolve_settings({"algorithm": "slowmo"}, {})
     assert (settings.topology, settings.order, settings.averaging) == ("every(16, complete)", "atc", "slowmo")
     assert "topology=every(16, complete) (algorithm slowmo)" in settings.describe()
-    settings = resolve({"algorithm": "oldsgd", "topology": "ring", "period": 8}, {})
+    settings = resolve_settings({"algorithm": "oldsgd", "topology": "ring", "period": 8}, {})
     assert "every(8, " in settings.topology
     assert (settings.delay, settings.order) == (8, "awc")
-    settings = resolve({"algorithm": "dpsgd", "order": "cta"}, {"DECENTRAL_TOPOLOGY": "complete"})
+    settings = resolve_settings({"algorithm": "dpsgd", "order": "cta"}, {"DECENTRAL_TOPOLOGY": "complete"})
     assert (settings.topology, settings.order) == ("complete", "cta")
 
 
 @pytest.mark.parametrize("name", REAL)
 def test_its_settings_are_those_of_a_plan(name: str) -> None:
-    settings = resolve({"algorithm": name}, {})
+    settings = resolve_settings({"algorithm": name}, {})
     assert build_topology(settings.topology, 8).workers == 8
 
 
 @pytest.mark.parametrize("name", [name for name, algorithm in TABLE.items() if algorithm.alone])
 def test_an_algorithm_without_a_global_step_says_why(name: str) -> None:
     with pytest.raises(SettingsError, match="Expected one with a step"):
-        resolve({"algorithm": name}, {})
+        resolve_settings({"algorithm": name}, {})
 
 
 @pytest.mark.parametrize(
@@ -90,27 +90,30 @@ def test_an_algorithm_without_a_global_step_says_why(name: str) -> None:
 )
 def test_what_cannot_be_meant(given: dict[str, object], told: str) -> None:
     with pytest.raises(SettingsError, match=told):
-        resolve(given, {})
+        resolve_settings(given, {})
 
 
 def test_what_a_weaker_place_says_yields_to_an_algorithm() -> None:
     """The launch files of this package name a topology, which must not keep a flag from being meant."""
     environment = {"DECENTRAL_TOPOLOGY": "aer", "DECENTRAL_ORDER": "awc"}
-    settings = resolve({"algorithm": "local_sgd"}, environment)
+    settings = resolve_settings({"algorithm": "local_sgd"}, environment)
     assert (settings.topology, settings.order) == ("every(4, complete)", "atc")
     assert "topology=every(4, complete) (algorithm local_sgd)" in settings.describe()
-    settings = resolve({"algorithm": "dpsgd"}, environment)
+    settings = resolve_settings({"algorithm": "dpsgd"}, environment)
     assert (settings.topology, settings.order) == ("aer", "atc")
-    settings = resolve({}, {**environment, "DECENTRAL_ALGORITHM": "dpsgd"})
+    settings = resolve_settings({}, {**environment, "DECENTRAL_ALGORITHM": "dpsgd"})
     assert (settings.topology, settings.order) == ("aer", "awc")
-    assert resolve({"algorithm": "slowmo", "topology": "complete"}, {}).topology == "every(16, complete)"
-    assert resolve({"algorithm": "slowmo"}, {"DECENTRAL_AVERAGING": "int8"}).averaging == "slowmo"
+    assert (
+        resolve_settings({"algorithm": "slowmo", "topology": "complete"}, {}).topology
+        == "every(16, complete)"
+    )
+    assert resolve_settings({"algorithm": "slowmo"}, {"DECENTRAL_AVERAGING": "int8"}).averaging == "slowmo"
     with pytest.raises(SettingsError, match="no longer slowmo"):
-        resolve({"averaging": "int8"}, {"DECENTRAL_ALGORITHM": "slowmo"})
+        resolve_settings({"averaging": "int8"}, {"DECENTRAL_ALGORITHM": "slowmo"})
 
 
 def test_an_algorithm_goes_with_rules_for_some_parameters() -> None:
-    settings = resolve({"algorithm": "choco", "averaging": "choco; *.experts.*: own"}, {})
+    settings = resolve_settings({"algorithm": "choco", "averaging": "choco; *.experts.*: own"}, {})
     assert settings.averaging == "choco; *.experts.*: own"
 
 

@@ -11,11 +11,11 @@ import pytest
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs, DistributedType
 from torch import Tensor, nn
 
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.engine import gossip
 from hf_decentral.engine.all_reduce import CodedAllReduce
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.settings import resolve
 from tests.plugin.loops import Run, accelerator, same
 from tests.processes import run
 
@@ -64,11 +64,11 @@ def test_a_run_goes_on_on_either_side(tmp_path: Path, stop: int, averaging: str)
 
 
 def test_what_is_sent_must_suit_both() -> None:
-    assert resolve({"topology": "then(aer,500,allreduce)"}).topology == "then(aer, 500, allreduce)"
+    assert resolve_settings({"topology": "then(aer,500,allreduce)"}).topology == "then(aer, 500, allreduce)"
     with pytest.raises(SettingsError, match="choco"):
-        resolve({"topology": AFTER_4, "averaging": "choco(int8, 0.5)"})
+        resolve_settings({"topology": AFTER_4, "averaging": "choco(int8, 0.5)"})
     with pytest.raises(SettingsError, match="allreduce"):
-        resolve({"topology": "then(allreduce, 5, ring)"})
+        resolve_settings({"topology": "then(allreduce, 5, ring)"})
 
 
 def test_what_does_not_go_together_is_refused_before_training() -> None:

@@ -13,11 +13,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.settings import resolve
 from hf_decentral.plugin.trial import LEAST, TRIAL, Trial, idle
 from hf_decentral.timing import Recommendation, plan
 from hf_decentral.timing.cluster import Cluster
@@ -130,8 +130,8 @@ def test_what_a_run_has_measured_is_a_file_for_the_planner(tmp_path: Path) -> No
 def test_only_auto_writes_what_it_measures() -> None:
     for settings in ({}, {"topology": "ring"}):
         with pytest.raises(SettingsError, match="Give topology='auto'"):
-            resolve(settings, {"DECENTRAL_WRITE_CLUSTER": "cluster.json"})
-    settled = resolve({"topology": "auto"}, {"DECENTRAL_WRITE_CLUSTER": "cluster.json"})
+            resolve_settings(settings, {"DECENTRAL_WRITE_CLUSTER": "cluster.json"})
+    settled = resolve_settings({"topology": "auto"}, {"DECENTRAL_WRITE_CLUSTER": "cluster.json"})
     assert settled.write_cluster == "cluster.json"
 
 
@@ -404,7 +404,7 @@ def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.Chosen:
     """What four workers of one process choose."""
     params = [torch.nn.Parameter(torch.zeros(4, 10))]
     optimizer = torch.optim.SGD(params, lr=0.1)
-    result = resolve({"topology": "auto", **settings}, {})
+    result = resolve_settings({"topology": "auto", **settings}, {})
     chooser = auto.Auto(result, 4, True)
     model = nn.Module()
     decentralize(

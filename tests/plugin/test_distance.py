@@ -9,7 +9,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.plugin.distance import estimate_distance
+from hf_decentral.plugin.meter import estimate_distance
 from tests.processes import run
 
 

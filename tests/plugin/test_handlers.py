@@ -20,8 +20,8 @@ import torch
 from torch import nn
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.elastic.lighthouse import serve
-from hf_decentral.engine.all_reduce import CODES
 from hf_decentral.errors import MismatchError, PeerLost
 from hf_decentral.trainer.residuals import KeptResiduals
 from hf_decentral.transport import lost, messages
@@ -33,7 +33,7 @@ from tests.trainer.runs import weights
 
 pytestmark = pytest.mark.processes
 
-CODE, SWITCH = min(CODES, key=CODES.get), "then(ring, 2, allreduce)"
+CODE, SWITCH = min(QUANTIZED, key=QUANTIZED.get), "then(ring, 2, allreduce)"
 HANDLERS = {
     "gossip": {"topology": "ring", "averaging": "plain"},
     "allreduce": {"topology": "allreduce", "averaging": "plain"},
@@ -319,7 +319,7 @@ def spike_norms_are_kept(trainer):
 
 
 def other_averagings_are_refused(rank, how):
-    own = how if rank else {**how, "averaging": max(CODES, key=CODES.get)}
+    own = how if rank else {**how, "averaging": max(QUANTIZED, key=QUANTIZED.get)}
     for start in (lambda: Loop(own), lambda: runs.trainer("other", **own).train()):
         with pytest.raises(MismatchError, match="disagree on the averaging"):
             start()

@@ -7,10 +7,11 @@ import torch
 from accelerate.commands.launch import _validate_launch_command, launch_command_parser
 from accelerate.utils import prepare_multi_gpu_env
 
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
+from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.devices import use_cpu
-from hf_decentral.plugin.settings import resolve
 from tests.scripts.launches import CONFIGS
 
 HEAD = "distributed_type: MULTI_GPU\nmpirun_config:\n  "
@@ -18,7 +19,7 @@ HEAD = "distributed_type: MULTI_GPU\nmpirun_config:\n  "
 
 @pytest.fixture
 def path(tmp_path, monkeypatch):
-    launch.warn_once.cache_clear()
+    warn_once.cache_clear()
     monkeypatch.setattr(os, "environ", {})
     monkeypatch.setattr(launch, "launcher_config", lambda: tmp_path / "launch.yaml")
     return tmp_path / "launch.yaml"
@@ -48,7 +49,7 @@ def path(tmp_path, monkeypatch):
 def test_mistakes_are_errors(path, text, message):
     path.write_text(HEAD + text)
     with pytest.raises(SettingsError, match=message):
-        resolve({})
+        resolve_settings({})
 
 
 @pytest.mark.parametrize(
@@ -62,7 +63,7 @@ def test_mistakes_are_errors(path, text, message):
 )
 def test_lines_without_effect_are_reported(path, caplog, text, message):
     path.write_text(HEAD + text)
-    assert not resolve({}).fixed("topology") and message in caplog.text
+    assert not resolve_settings({}).is_given("topology") and message in caplog.text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -75,7 +76,7 @@ def test_lines_without_effect_are_reported(path, caplog, text, message):
 )
 def test_windows_files(path, caplog, text, encoding):
     path.write_text(text, encoding=encoding, newline="\r\n")
-    assert resolve({}).topology == "ring" and not caplog.text
+    assert resolve_settings({}).topology == "ring" and not caplog.text
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from hf_decentral import decentralize, gossip
 from hf_decentral.bench import variants
 from hf_decentral.cli.reproduce import Reproduce
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
-from hf_decentral.plugin.settings import resolve
 from tests.plugin import loops
 from tests.processes import run
 from tests.trainer import runs
@@ -25,20 +25,23 @@ SWITCH = "then(ring, 2, allreduce)"
 
 @pytest.mark.parametrize("topology", [None, "auto", "allreduce"])
 def test_an_open_topology_becomes_all_reduce(topology):
-    settings = resolve({"topology": topology, "averaging": "int1"}, {})
+    settings = resolve_settings({"topology": topology, "averaging": "int1"}, {})
     assert (settings.topology, settings.averaging) == ("allreduce", "int1")
 
 
 def test_the_log_says_what_gossip_sends_before_the_switch():
-    assert "int2 after gossip in int4" in resolve({"topology": SWITCH, "averaging": "int2"}, {}).describe()
+    assert (
+        "int2 after gossip in int4"
+        in resolve_settings({"topology": SWITCH, "averaging": "int2"}, {}).describe()
+    )
 
 
 @pytest.mark.parametrize(
     "call",
     [
-        lambda: resolve({"topology": "ring"}, {"DECENTRAL_AVERAGING": "int1"}),
-        lambda: resolve({"algorithm": "dadam", "averaging": "int2"}, {}),
-        lambda: resolve({"topology": "auto", "write_cluster": "c.json", "averaging": "int1"}, {}),
+        lambda: resolve_settings({"topology": "ring"}, {"DECENTRAL_AVERAGING": "int1"}),
+        lambda: resolve_settings({"algorithm": "dadam", "averaging": "int2"}, {}),
+        lambda: resolve_settings({"topology": "auto", "write_cluster": "c.json", "averaging": "int1"}, {}),
         lambda: decentralize(torch.optim.SGD(nn.Linear(2, 2).parameters()), "ring", averaging="int1"),
         lambda: variants.read("aer+int1"),
         lambda: Reproduce("gpt2", variants="allreduce+int1,aer+int2").experiment(),

@@ -20,14 +20,15 @@ from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.checkpoint.disks import announce_disks
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.engine import reduction
 from hf_decentral.engine.tally import Faults, Totals
 from hf_decentral.errors import MismatchError
-from hf_decentral.plugin import plain_loop, report
+from hf_decentral.plugin import report
 from hf_decentral.plugin.figures import RunSummary, compute_figures, format_report
-from hf_decentral.plugin.plain_loop import PlainLoop
-from hf_decentral.plugin.settings import resolve
 from hf_decentral.plugin.start_line import describe_run
+from hf_decentral.run import plain_loop
+from hf_decentral.run.plain_loop import PlainLoop
 from hf_decentral.transport.collectives import Position
 from hf_decentral.transport.link_test import Link
 from tests.plugin.loops import accelerator
@@ -68,7 +69,7 @@ GRADIENT_BYTES = 4 * 256 * 256
     ],
 )
 def test_the_start_line(settings, sizes, sentence):
-    assert describe_run(resolve(settings, {}), *sizes) == f"hf-decentral: {sentence}"
+    assert describe_run(resolve_settings(settings, {}), *sizes) == f"hf-decentral: {sentence}"
 
 
 def lines(waited, link, sent=1.25e6, averaged=0.0, **more):
@@ -142,7 +143,7 @@ class Loop:
         if settings:
             self.plugin = DecentralizedPlugin(**settings).attach(self.accelerator)
         else:
-            PlainLoop(self.accelerator, resolve({"topology": "allreduce"}))
+            PlainLoop(self.accelerator, resolve_settings({"topology": "allreduce"}))
         torch.manual_seed(0)
         model = nn.Linear(256, 256, bias=False)
         self.model, self.optimizer = self.accelerator.prepare(model, torch.optim.Adam(model.parameters()))

@@ -11,10 +11,13 @@ import pytest
 import yaml
 
 from hf_decentral import startup
+from hf_decentral.config.hosts import assign_training_hosts, parse_hosts
+from hf_decentral.config.settings import NAMES
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
+from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.settings import NAMES, resolve
 from tests.warm import PYTHON
 
 
@@ -30,7 +33,7 @@ def test_the_first_place_wins_field_by_field(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(launch, "launcher_config", lambda: Path(_file(tmp_path / "l.yaml", launched)))
     named = _file(tmp_path / "n.yaml", {"topology": "complete", "accum": 8, "comm_timeout": 30})
     environment = {"DECENTRAL_CONFIG": named, "DECENTRAL_ACCUM": "2", "DECENTRAL_TOPOLOGY": "complete"}
-    settings = resolve({"topology": "ring", "accum": None}, environment)
+    settings = resolve_settings({"topology": "ring", "accum": None}, environment)
     assert (settings.topology, settings.accum, settings.comm_timeout, settings.order) == (
         "ring",
         2,
@@ -45,7 +48,7 @@ def test_the_first_place_wins_field_by_field(tmp_path: Path, monkeypatch: pytest
 
 
 def test_defaults() -> None:
-    settings = resolve({}, {})
+    settings = resolve_settings({}, {})
     assert (settings.topology, settings.accum, settings.horizon, settings.comm_timeout, settings.hosts) == (
         ("aer", 4, "windows", 600.0, None)
     )
@@ -60,12 +63,12 @@ def test_defaults() -> None:
     ],
 )
 def test_the_named_file_may_be_any_of_three_kinds(tmp_path: Path, content: Any) -> None:
-    assert resolve({}, {"DECENTRAL_CONFIG": _file(tmp_path / "c.yaml", content)}).topology == "ring"
+    assert resolve_settings({}, {"DECENTRAL_CONFIG": _file(tmp_path / "c.yaml", content)}).topology == "ring"
 
 
 def test_an_accelerate_file_without_our_keys_says_nothing(tmp_path: Path) -> None:
     content = {"distributed_type": "MULTI_GPU", "num_processes": 2}
-    assert resolve({}, {"DECENTRAL_CONFIG": _file(tmp_path / "c.yaml", content)}).topology == "aer"
+    assert resolve_settings({}, {"DECENTRAL_CONFIG": _file(tmp_path / "c.yaml", content)}).topology == "aer"
 
 
 @pytest.mark.parametrize(
@@ -88,38 +91,38 @@ def test_an_accelerate_file_without_our_keys_says_nothing(tmp_path: Path) -> Non
 )
 def test_values_that_cannot_be_meant(explicit: dict[str, Any], near: str) -> None:
     with pytest.raises(SettingsError, match=near.replace("?", r"\?")):
-        resolve(explicit, {})
+        resolve_settings(explicit, {})
 
 
 def test_all_reduce_has_plain_gradients_or_codes() -> None:
     for code in ("bf16", "int8", "int4"):
-        assert resolve({"topology": "allreduce", "averaging": code}, {}).averaging == code
+        assert resolve_settings({"topology": "allreduce", "averaging": code}, {}).averaging == code
     with pytest.raises(SettingsError, match="travel as they are or as bf16, int8, int4"):
-        resolve({"topology": "allreduce", "averaging": "top_k"}, {})
+        resolve_settings({"topology": "allreduce", "averaging": "top_k"}, {})
     # The baseline of a run whose launch file names a method for neighbours is the plain one.
     for name in ("int8", "bf16"):
-        settings = resolve({"topology": "allreduce"}, {"DECENTRAL_AVERAGING": name})
+        settings = resolve_settings({"topology": "allreduce"}, {"DECENTRAL_AVERAGING": name})
         assert settings.averaging == "plain" and "averaging=plain (default)" in settings.describe()
 
 
 def test_rules_keep_the_capitals_of_names() -> None:
-    settings = resolve({"averaging": " INT8; *.Experts.*: own;", "topology": "ring"}, {})
+    settings = resolve_settings({"averaging": " INT8; *.Experts.*: own;", "topology": "ring"}, {})
     assert settings.averaging == "int8; *.Experts.*: own"
     for topology in ("auto", "allreduce"):
         with pytest.raises(SettingsError, match=f"topology='{topology}'"):
-            resolve({"averaging": "int8; *.Experts.*: own", "topology": topology}, {})
+            resolve_settings({"averaging": "int8; *.Experts.*: own", "topology": topology}, {})
 
 
 def test_unknown_names_in_files_and_the_environment(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="id you mean 'decentral_topology'"):
-        resolve({}, {"DECENTRAL_TOPOLGY": "ring"})
+        resolve_settings({}, {"DECENTRAL_TOPOLGY": "ring"})
     for content, near in (
         ({"decentral_topolgy": "ring"}, "decentral_topology"),
         ({"mpirun_config": {"decentral_acum": 2}}, "decentral_accum"),
         ({"topolgy": "ring"}, "topology"),
     ):
         with pytest.raises(SettingsError, match=f"id you mean '{near}'"):
-            resolve({}, {"DECENTRAL_CONFIG": _file(tmp_path / "c.yaml", content)})
+            resolve_settings({}, {"DECENTRAL_CONFIG": _file(tmp_path / "c.yaml", content)})
 
 
 @pytest.mark.parametrize("text", ["- a\n- b\n", "a: [", "\x00\x01"])
@@ -127,40 +130,40 @@ def test_files_that_hold_no_settings(tmp_path: Path, text: str) -> None:
     path = tmp_path / "c.yaml"
     path.write_text(text)
     with pytest.raises(SettingsError, match="DECENTRAL_CONFIG"):
-        resolve({}, {"DECENTRAL_CONFIG": str(path)})
+        resolve_settings({}, {"DECENTRAL_CONFIG": str(path)})
     with pytest.raises(SettingsError, match="DECENTRAL_CONFIG"):
-        resolve({}, {"DECENTRAL_CONFIG": str(tmp_path / "missing.yaml")})
+        resolve_settings({}, {"DECENTRAL_CONFIG": str(tmp_path / "missing.yaml")})
 
 
 def test_hosts_are_counts_of_workers() -> None:
-    assert launch.host_numbers(launch.parse_hosts("2, 1"), 3) == (0, 0, 1)
-    assert launch.parse_hosts([4, 4, 2]) == (4, 4, 2) and launch.parse_hosts([3]) == (3,)
+    assert assign_training_hosts(parse_hosts("2, 1"), 3) == (0, 0, 1)
+    assert parse_hosts([4, 4, 2]) == (4, 4, 2) and parse_hosts([3]) == (3,)
     with pytest.raises(SettingsError, match="4 in all"):
-        launch.host_numbers((2, 1), 4)
+        assign_training_hosts((2, 1), 4)
 
 
 def test_as_many_hosts_as_workers_keeps_its_released_meaning(caplog: pytest.LogCaptureFixture) -> None:
-    launch.warn_once.cache_clear()
+    warn_once.cache_clear()
     for given in (4, "4"):
-        assert launch.host_numbers(resolve({"hosts": given}, {}).hosts, 4) == (0, 0, 0, 0)
+        assert assign_training_hosts(resolve_settings({"hosts": given}, {}).hosts, 4) == (0, 0, 0, 0)
     (warning,) = caplog.messages
     assert "hosts=1" in warning and "workers_per_host=1" in warning
 
 
 def test_a_single_number_is_that_of_hosts() -> None:
-    assert launch.host_numbers(launch.parse_hosts("2"), 6) == (0, 0, 0, 1, 1, 1)
-    assert launch.host_numbers(1, 4) == (0,) * 4 and launch.host_numbers(1, 1) == (0,)
+    assert assign_training_hosts(parse_hosts("2"), 6) == (0, 0, 0, 1, 1, 1)
+    assert assign_training_hosts(1, 4) == (0,) * 4 and assign_training_hosts(1, 1) == (0,)
     with pytest.raises(SettingsError, match="divides 4 workers"):
-        launch.host_numbers(3, 4)
-    settings = resolve({"hosts": "4"}, {"DECENTRAL_WORKERS_PER_HOST": "1"})
+        assign_training_hosts(3, 4)
+    settings = resolve_settings({"hosts": "4"}, {"DECENTRAL_WORKERS_PER_HOST": "1"})
     assert settings.hosts == (1, 1, 1, 1) and "hosts=1,1,1,1 (argument)" in settings.describe()
-    assert resolve({"hosts": "4,2"}, {"DECENTRAL_WORKERS_PER_HOST": "1"}).hosts == (
+    assert resolve_settings({"hosts": "4,2"}, {"DECENTRAL_WORKERS_PER_HOST": "1"}).hosts == (
         4,
         2,
     )  # the stronger place
     for hosts in (None, "4,4"):
         with pytest.raises(SettingsError, match="goes with a number of hosts"):
-            resolve({"hosts": hosts, "workers_per_host": 4}, {})
+            resolve_settings({"hosts": hosts, "workers_per_host": 4}, {})
 
 
 @pytest.mark.parametrize(
@@ -200,10 +203,10 @@ def test_other_parents_are_no_launcher(words: list[str]) -> None:
 
 
 def test_the_size_of_a_bucket() -> None:
-    assert resolve({}, {}).bucket_mb == 4
-    assert resolve({}, {"DECENTRAL_BUCKET_MB": "0.5"}).bucket_mb == 0.5
+    assert resolve_settings({}, {}).bucket_mb == 4
+    assert resolve_settings({}, {"DECENTRAL_BUCKET_MB": "0.5"}).bucket_mb == 0.5
     with pytest.raises(SettingsError, match="megabytes, more than 0"):
-        resolve({"bucket_mb": 0}, {})
+        resolve_settings({"bucket_mb": 0}, {})
 
 
 def test_an_argument_that_is_no_setting() -> None:

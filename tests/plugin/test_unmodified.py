@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.plugin.run_flags import Flags
+from hf_decentral.run.flags import Flags
 from tests.scripts.launches import accelerate, environment, torchrun
 from tests.warm import PYTHON
 

@@ -12,8 +12,9 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader
 
-from hf_decentral.plugin import plain_loop, unmodified
-from hf_decentral.plugin.run_flags import Flags
+from hf_decentral.run import loop as gossip_loop
+from hf_decentral.run import plain_loop
+from hf_decentral.run.flags import Flags
 from hf_decentral.run.patches import Patches
 from tests.plugin.loops import accelerator
 from tests.processes import run
@@ -56,7 +57,7 @@ class Loop:
 
 def _patched(rank, options, scenarios, folder):
     # A save that waits for the grace period makes the launch time out.
-    unmodified.GRACE_SECONDS = plain_loop.GRACE_SECONDS = 1000
+    gossip_loop.GRACE_SECONDS = plain_loop.GRACE_SECONDS = 1000
     patches, log, results = Patches(Flags(options | {"comm_timeout": "4000"}, [])), BufferingHandler(99), {}
     log.setLevel(logging.WARNING)
     logging.getLogger("hf_decentral").addHandler(log)

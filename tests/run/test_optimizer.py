@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from hf_decentral import AccumAdam, AccumAdamW
-from hf_decentral.plugin.run_flags import are_ours
-from hf_decentral.plugin.settings import Settings
+from hf_decentral.config.settings import Settings
+from hf_decentral.run.flags import are_ours
 from hf_decentral.run.optimizer import convert_to_accumadam
 from tests.scripts.launches import accelerate, environment
 

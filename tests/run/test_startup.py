@@ -10,8 +10,8 @@ import pytest
 from accelerate.commands.launch import launch_command_parser
 
 from hf_decentral import startup
+from hf_decentral.config.sources import read_launch_settings
 from hf_decentral.errors import SettingsError
-from hf_decentral.plugin import settings
 from tests.scripts.launches import CONFIGS, ROOT, accelerate, environment
 
 RUN = ["-m", "hf_decentral.run"]
@@ -67,7 +67,7 @@ def test_a_misspelt_variable_reaches_the_reader_of_settings(worker, name):
     worker.update({"DECENTRAL_AVERAGING": "", f"DECENTRAL_{name}": "x"})
     assert startup.redirect(["train.py"]) == [*RUN, "train.py"]
     with pytest.raises(SettingsError, match=name.lower()):
-        settings.named()
+        read_launch_settings()
 
 
 def test_a_workers_children_are_left_alone_unless_they_are_workers(worker):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from hf_decentral.codecs.quantizer import BITS
+from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine.reduction import Reduction
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.candidates import Candidate, gradient_coding
@@ -28,11 +28,11 @@ def advised(measured, prices=PRICES):
     return plan(measured, topologies=["allreduce"], prices=prices).recommendation.codec
 
 
-@pytest.mark.parametrize("code", BITS)
+@pytest.mark.parametrize("code", QUANTIZED)
 def test_predicted_bytes_are_those_of_the_messages(code):
     shapes = {str(k): shape for k, shape in enumerate(SHAPES[::-1])}
     flat = {name: torch.randn(shape).flatten() for name, shape in shapes.items()}
-    reduction = Reduction(shapes, BITS[code], Position(0, 4), CPU)
+    reduction = Reduction(shapes, QUANTIZED[code], Position(0, 4), CPU)
     messages = sum(next(reduction.steps(piece, flat)).tensor.nbytes for piece in reduction.pieces)
     measured = cluster(shapes=SHAPES, parameter_bytes=sum(g.nbytes for g in flat.values()))
     [row] = predict(measured, [Candidate("allreduce", code)], interval=False)
@@ -45,7 +45,7 @@ def test_measured_costs_reach_the_planner_through_the_file(tmp_path):
     assert torch.equal(state, torch.get_rng_state())
     write(tmp_path / "cluster.json", cluster(shapes=SHAPES, gradient_codings=costs))
     measured = read(tmp_path / "cluster.json")
-    assert {code: gradient_coding(measured, code) for code in BITS} == costs
+    assert {code: gradient_coding(measured, code) for code in QUANTIZED} == costs
     assert all(cost.before_seconds > 0 and cost.after_seconds > 0 for cost in costs.values())
     larger = measured.work.times(2)
     assert not larger.shapes and larger.gradient_codings["int1"] == costs["int1"].times(2)

@@ -15,8 +15,8 @@ import hf_decentral
 from hf_decentral import averaging
 from hf_decentral import topology as topologies
 from hf_decentral.cli import doctor
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
-from hf_decentral.plugin import settings
 from hf_decentral.timing import choose, plan
 from hf_decentral.timing.assumed import Figures, assumed
 from hf_decentral.timing.candidates import candidates
@@ -368,7 +368,7 @@ def test_accelerate_and_the_package_read_it(topology, codec, tmp_path):
     assert (config.num_machines, config.num_processes) == (4, 8)
     [check] = doctor.launch_file({}, path)
     assert check.status == "ok", check
-    result = settings.resolve({}, {"DECENTRAL_CONFIG": str(path)})
+    result = resolve_settings({}, {"DECENTRAL_CONFIG": str(path)})
     assert (result.topology, result.averaging) == (topology, codec)
 
 

@@ -10,8 +10,9 @@ from torch import nn
 
 from hf_decentral import topology as topologies
 from hf_decentral.codecs.tiles import piece_size
+from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.simulator import simulate
-from hf_decentral.timing.candidates import ALLREDUCE, Candidate
+from hf_decentral.timing.candidates import Candidate
 from hf_decentral.timing.predict import MOST_APART, apart, mark, method, mixing
 from hf_decentral.topology.spectrum import spectrum
 from tests.timing.clusters import cluster

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from hf_decentral import topology
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
-from hf_decentral.plugin.settings import resolve
 
 
 @pytest.mark.parametrize(
@@ -82,15 +82,17 @@ def test_a_number_that_is_the_default_is_not_part_of_the_name() -> None:
 
 
 def test_a_setting_may_be_a_topology_with_numbers() -> None:
-    assert resolve({}, {"DECENTRAL_TOPOLOGY": "Base_Graph(2)"}).topology == "base_graph(2)"
+    assert resolve_settings({}, {"DECENTRAL_TOPOLOGY": "Base_Graph(2)"}).topology == "base_graph(2)"
     assert (
-        resolve({"topology": "every(4, random_matching(7))"}, {}).topology == "every(4, random_matching(7))"
+        resolve_settings({"topology": "every(4, random_matching(7))"}, {}).topology
+        == "every(4, random_matching(7))"
     )
 
 
 def test_a_setting_may_be_a_schedule() -> None:
     assert (
-        resolve({}, {"DECENTRAL_TOPOLOGY": "Then(complete,100,AER)"}).topology == "then(complete, 100, aer)"
+        resolve_settings({}, {"DECENTRAL_TOPOLOGY": "Then(complete,100,AER)"}).topology
+        == "then(complete, 100, aer)"
     )
     with pytest.raises(SettingsError, match="combinator"):
-        resolve({"topology": "than(complete, 100, aer)"}, {})
+        resolve_settings({"topology": "than(complete, 100, aer)"}, {})

@@ -20,9 +20,9 @@ from typing import Any
 from hf_decentral import run
 from hf_decentral.bench.drill.plan import LIGHTHOUSE, Drill
 from hf_decentral.bench.namespaces import DEVICE, Namespaces
-from hf_decentral.elastic.config import split_address
 from hf_decentral.elastic.lighthouse import serve
 from hf_decentral.errors import LaunchError, no_traceback
+from hf_decentral.network import split_address
 
 _PRELOAD = [
     *("torch._dynamo", "torch.distributed.run", "transformers.models.gpt2.modeling_gpt2"),

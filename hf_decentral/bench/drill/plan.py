@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 
+from hf_decentral.codecs.formats import FORMATS
 from hf_decentral.errors import out_of_range
 
 LIGHTHOUSE, DONOR = "lighthouse", "donor"
@@ -46,7 +47,7 @@ class Drill:
     processes: int = field(default=1, metadata={"help": "processes of each host"})
     steps: int = field(default=30, metadata={"help": "optimizer steps"})
     topology: str = field(default="allreduce", metadata={"help": "allreduce, ring, ..."})
-    averaging: str = field(default="plain", metadata={"help": "plain, bf16, int8, int4, int2 or int1"})
+    averaging: str = field(default="plain", metadata={"help": ", ".join(FORMATS)})
     mode: str = field(default=LIGHTHOUSE, metadata={"help": "or, to compare: ordinary, torchrun (elastic)"})
     sleep: float = field(default=0.2, metadata={"help": "seconds that stand in for a step's computing"})
     width: int = field(default=64, metadata={"help": "of the one-layer GPT-2"})

@@ -9,11 +9,24 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import SettingsError, unknown_name
-from hf_decentral.plugin import launch
+from hf_decentral.files import read_config
+from hf_decentral.log import warn_once
 
 PREFIX = "decentral_"
 _SECTION = "mpirun_config"
 _ACCELERATE_KEYS = {"compute_environment", "distributed_type", "num_processes", _SECTION}
+
+
+def read_launch_file(path: Path, named_by: str) -> dict[str, Any]:
+    """Return the mapping in a YAML or JSON file; ``named_by`` tells errors where the path came from."""
+    try:
+        return read_config(path, warn_once)
+    except ValueError as error:
+        raise SettingsError(
+            f"{path} (named by {named_by}) cannot be used: {error}",
+            "expected a YAML or JSON file that holds names and values",
+            "fix the file or name another one",
+        ) from error
 
 
 def read_settings(path: Path, named_by: str, names: Sequence[str], *, plain: bool) -> dict[str, Any]:
@@ -28,7 +41,7 @@ def read_settings(path: Path, named_by: str, names: Sequence[str], *, plain: boo
     Raises:
         SettingsError: an unreadable file, a misspelt or misplaced key, or a value of the wrong type.
     """
-    content = launch.read(path, named_by)
+    content = read_launch_file(path, named_by)
     section = content.get(_SECTION) or {}
     if not isinstance(section, dict):
         raise SettingsError(
@@ -51,7 +64,7 @@ def read_settings(path: Path, named_by: str, names: Sequence[str], *, plain: boo
 
 def _is_set(path: Path, key: str, value: Any) -> bool:
     if value is None or value == "":
-        launch.warn_once(f"{key} in {path} has no value and is ignored.")
+        warn_once(f"{key} in {path} has no value and is ignored.")
         return False
     if isinstance(value, bool):
         raise SettingsError(
@@ -91,7 +104,7 @@ def _check_other_keys(path: Path, content: dict[str, Any], names: Sequence[str])
                 f"did you mean {PREFIX + nearest[0]!r}?" if nearest else "write `decentral_topology: aer`",
             )
         if section == _SECTION and not _is_launcher_option(key):
-            launch.warn_once(f"{key!r} in {path} is not a setting of Accelerate or hf_decentral; ignored.")
+            warn_once(f"{key!r} in {path} is not a setting of Accelerate or hf_decentral; ignored.")
 
 
 def _is_launcher_option(key: str) -> bool:

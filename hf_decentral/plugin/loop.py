@@ -1,62 +1,24 @@
-"""Each slot's share of the training data, and the place in it at a given step."""
+"""Support ``plugin.steps`` and ``plugin.batches``: the state of a loop, and its place in the data."""
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterable, Iterator, Sized
 from itertools import count, islice
 from typing import Any
 
 import torch
-from accelerate import skip_first_batches
+from accelerate import Accelerator, skip_first_batches
 from accelerate.data_loader import SeedableRandomSampler
 from torch.utils.data import (
-    IterableDataset,
     RandomSampler,
-    Subset,
     SubsetRandomSampler,
     WeightedRandomSampler,
 )
 
-from hf_decentral.elastic.configs import digest
-from hf_decentral.elastic.dealing import SeededBatches
 from hf_decentral.errors import DataError
+from hf_decentral.plugin.dealing import SeededBatches
 
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
-_COMPARED_ROWS = 64
-
-
-def check_indexed(dataset: Any) -> None:
-    """Refuse training data in which a joining host could not find its place."""
-    if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
-        raise DataError(
-            f"the training data is a {type(dataset).__name__}",
-            "with a lighthouse it has a length and indexed rows, so that a joining host finds its place",
-            "load it without streaming",
-        )
-
-
-def shard(dataset: Any, slot: int, slots: int) -> Any:
-    """Return one in ``slots`` rows. Shares are filled up with the first rows, so epochs end together."""
-    check_indexed(dataset)
-    # A fixed place in each group would give a slot one class, if the classes take turns.
-    turns = random.Random(0)
-    firsts = range(0, len(dataset), slots)
-    rows = [(first + (slot + int(turns.random() * slots)) % slots) % len(dataset) for first in firsts]
-    return dataset.select(rows) if hasattr(dataset, "column_names") else Subset(dataset, rows)
-
-
-def describe_rows(dataset: Any) -> dict[str, str]:
-    """Return a hash of some rows' stored token ids, if there are any.
-
-    Slots overlap if hosts shuffle or split the data differently. Other columns may hold local paths, and
-    transforms and other kinds of dataset may be random, so those are not compared.
-    """
-    if not hasattr(dataset, "with_format") or "input_ids" not in dataset.column_names:
-        return {}
-    rows = range(0, len(dataset), max(1, len(dataset) // _COMPARED_ROWS))
-    tokens = dataset.with_format(None, columns=["input_ids"])[list(rows)]["input_ids"]
-    return {"the training rows or their order": f"hash {digest(tokens)}"}
 
 
 def step_batches(
@@ -101,3 +63,20 @@ def _endless(loader: Any, taken: int, shuffle: Callable[[int], object]) -> Itera
         for batch in rest:
             rest.end_of_dataloader = False  # or accumulate() would cut short a step that spans two epochs
             yield batch
+
+
+class _Seeds:
+    """The seeds of the data's order, as state that a joining host receives."""
+
+    def __init__(self, seeds: dict[int, int]) -> None:
+        self.state_dict, self.load_state_dict = seeds.copy, seeds.update
+
+
+def collect_loop_state(accelerator: Accelerator, seeds: dict[int, int]) -> dict[str, Any]:
+    """Return by name what a loop holds beside models and optimizers; each has a ``state_dict``."""
+    objects: dict[str, Any] = {f"scheduler {k}": held for k, held in enumerate(accelerator._schedulers)}
+    objects |= {f"registered object {k}": held for k, held in enumerate(accelerator._custom_objects)}
+    objects["the order of the data"] = _Seeds(seeds)
+    if accelerator.scaler is not None:
+        objects["the loss scaler"] = accelerator.scaler
+    return objects

@@ -6,8 +6,10 @@ import argparse
 import os
 from collections.abc import Mapping, Sequence
 
+from hf_decentral.config import settings
+from hf_decentral.config.sources import read_launch_settings
 from hf_decentral.errors import unknown_name
-from hf_decentral.plugin import launch, settings
+from hf_decentral.log import warn_once
 
 NAMES = ("optim", *settings.NAMES)
 GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuon"}
@@ -56,7 +58,7 @@ class Flags:
         self._leave_declared()
         flags = self._unclaimed
         if _one_is_clearly_ours(flags):
-            launch.warn_once(f"The script does not declare {_shown(flags)}; hf_decentral takes it.")
+            warn_once(f"The script does not declare {_shown(flags)}; hf_decentral takes it.")
             self.applied, self._unclaimed = flags | self.applied, {}
             self._export()
         self.warn_unclaimed()
@@ -66,7 +68,7 @@ class Flags:
         """Warn about flags that were neither declared by the script nor applied."""
         self._leave_declared()
         if self._unclaimed:
-            launch.warn_once(
+            warn_once(
                 f"{_shown(self._unclaimed)} has no effect unless the script reads it. To pass it to "
                 "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
             )
@@ -87,7 +89,7 @@ def are_ours(words: Sequence[str]) -> bool:
 def _one_is_clearly_ours(flags: Mapping[str, str]) -> bool:
     """Tell our flags from a generic name such as --order, which a script may parse without argparse."""
     ours = {"topology", "averaging", "lighthouse"} & flags.keys()
-    ours |= {"slot"} & flags.keys() if "lighthouse" in settings.named() else set()
+    ours |= {"slot"} & flags.keys() if "lighthouse" in read_launch_settings() else set()
     return bool(ours) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS
 
 

@@ -19,13 +19,15 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.checkpoint.disks import announce_disks, find_writers
 from hf_decentral.checkpoint.folder import numbered
+from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.config.settings import Settings
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, check_same
+from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
-from hf_decentral.plugin.rendezvous import Rendezvous, call_site
 from hf_decentral.plugin.report import RunReport, log_to_trackers
-from hf_decentral.plugin.settings import Settings
-from hf_decentral.plugin.unmodified import GRACE_SECONDS
+from hf_decentral.run.loop import GRACE_SECONDS
+from hf_decentral.run.rendezvous import Rendezvous, call_site
 
 Method = Callable[..., Any]
 _serial = count()
@@ -36,7 +38,7 @@ class PlainLoop:
 
     def __init__(self, accelerator: Accelerator, settings: Settings) -> None:
         processes = accelerator.num_processes
-        hosts = None if settings.hosts is None else launch.host_numbers(settings.hosts, processes)
+        hosts = assign_training_hosts(settings.hosts, processes)
         self._accelerator = accelerator
         self._handler = AllReduceHandler(
             SyncConfig(processes, hosts=hosts, comm_timeout=settings.comm_timeout)
@@ -94,7 +96,7 @@ class PlainLoop:
         if self._report.hosts == 1 or not (automatic or output_dir is not None):
             return save(output_dir, *args, **kwargs)
         if not self._all_arrive("save"):
-            launch.warn_once(
+            warn_once(
                 "Not all workers joined save_state(), so it saves as stock Accelerate does. Without "
                 "a shared disk the other hosts cannot resume from that: call it on all workers, after "
                 "accelerator.wait_for_everyone()."

@@ -21,11 +21,11 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral.checkpoint.folder import MANIFEST
-from hf_decentral.plugin import launch
-from hf_decentral.plugin.followers import Followers
-from hf_decentral.plugin.passes import Pass
+from hf_decentral.log import warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.rendezvous import Rendezvous, call_site
+from hf_decentral.run.followers import Followers
+from hf_decentral.run.passes import Pass
+from hf_decentral.run.rendezvous import Rendezvous, call_site
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
@@ -108,7 +108,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             with self._reading_quietly():
                 averaged = self._followers.average(model, self.accelerator._models, self.handles[0].transport)
             if not averaged:
-                launch.warn_once(
+                warn_once(
                     "The script's copy of the weights, such as an EMA, follows one worker's replica, not the "
                     "mean of all workers. Keep one such copy and update it on every worker, or pass the "
                     "copies as models to accelerator.prepare()."
@@ -194,7 +194,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             self._warn("What the script evaluated or saved by itself after the last step was")
 
     def _warn(self, subject: str) -> None:
-        launch.warn_once(f"{subject} one worker's replica, not the mean of all workers. {_ADVICE}")
+        warn_once(f"{subject} one worker's replica, not the mean of all workers. {_ADVICE}")
 
     def _free_memory(self, free: Callable[..., Any], *objects: Any) -> Any:
         released = free(*objects)
@@ -215,7 +215,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             self._average_followers()
             return save(*args, **kwargs)
         if not all(map(self.handler.in_sync, self.handler.optimizers)):
-            launch.warn_once(
+            warn_once(
                 "Not all workers joined save_state(), so the checkpoint holds one worker's weights and "
                 "optimizer state, on that worker's disk only. Call it on all workers to resume exactly."
             )

@@ -1,0 +1,102 @@
+"""The formats in which All-Reduce sends gradients. Importing this module does not import torch.
+
+Settings, handlers, the planner, benchmarks and experiments all read this table.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from hf_decentral.errors import SettingsError
+
+PLAIN = "plain"
+
+
+class StepRatio(NamedTuple):
+    """The optimizer steps that a method needs to reach plain All-Reduce's loss, relative to it.
+
+    Attributes:
+        steps: the ratio.
+        spread: its range, as far as it is known.
+        source: what was measured.
+    """
+
+    steps: float
+    spread: str
+    source: str
+
+
+class GradientFormat(NamedTuple):
+    """One value of ``averaging`` under All-Reduce.
+
+    Attributes:
+        step_ratio: for the planner.
+        bits: per quantized element; None if torch's own communication hook sends it.
+        gossip_fallback: what gossip sends before a switch to All-Reduce; None if it has this format too.
+        passes: reads and writes of all gradients to encode, and to decode; the planner's estimate of time.
+        tolerance: the largest relative error that ``doctor`` accepts.
+    """
+
+    step_ratio: StepRatio
+    bits: int | None = None
+    gossip_fallback: str | None = None
+    passes: tuple[int, int] = (6, 3)
+    tolerance: float = 0.15
+
+
+FORMATS = {
+    PLAIN: GradientFormat(StepRatio(1.0, "1", "the unit; bf16 is taken to lose nothing")),
+    "bf16": GradientFormat(StepRatio(1.0, "1", "as plain")),
+    "int8": GradientFormat(StepRatio(1.0, "1 to 1.03", "taken to be no worse than int4"), 8, tolerance=0.01),
+    "int4": GradientFormat(StepRatio(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"), 4),
+    "int2": GradientFormat(
+        StepRatio(1.03, "1 to 1.06", "up to 0.4 % above All-Reduce's loss, in larger batches"),
+        2,
+        "int4",
+        (39, 9),
+    ),
+    "int1": GradientFormat(
+        StepRatio(1.14, "1 to 1.15", "up to 1.7 % above All-Reduce's loss, in larger batches"),
+        1,
+        "int4",
+        (31, 9),
+    ),
+}
+QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
+"""The bits of each quantized format."""
+
+GRADIENT_ONLY = tuple(name for name, row in FORMATS.items() if row.gossip_fallback)
+"""The formats that gossip lacks, finest first."""
+
+
+def describe_format(name: str) -> str:
+    """Return a title such as ``"All-Reduce in 4 bits"``."""
+    if bits := QUANTIZED.get(name):
+        return f"All-Reduce in {bits} bit{'s' * (bits > 1)}"
+    return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
+
+
+def check_for_all_reduce(averaging: str) -> None:
+    """Raise a :class:`SettingsError` unless All-Reduce has this averaging."""
+    if averaging not in FORMATS:
+        raise SettingsError(
+            f"averaging={averaging!r} was given with topology='allreduce'",
+            f"All-Reduce sends gradients in one of these formats: {', '.join(FORMATS)}",
+            "leave averaging out, or name a topology such as 'aer'",
+        )
+
+
+def check_for_gossip(averaging: str, where: str = "for gossip") -> None:
+    """Raise a :class:`SettingsError` if only All-Reduce has this averaging."""
+    if averaging in GRADIENT_ONLY:
+        raise SettingsError(
+            f"averaging={averaging!r} was given {where}",
+            "it quantizes the gradients of a whole model for All-Reduce, and gossip sends weights",
+            "choose topology 'allreduce' (in plain PyTorch, QuantizedAllReduce), or gossip with "
+            f"{for_gossip(averaging)!r}",
+        )
+
+
+def for_gossip(averaging: str) -> str:
+    """Return what the gossip phase of ``then(..., allreduce)`` sends."""
+    return (averaging in FORMATS and FORMATS[averaging].gossip_fallback) or averaging

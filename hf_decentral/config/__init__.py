@@ -1,0 +1,1 @@
+"""The settings of a run: their declaration, their sources, and the strategy that they describe."""

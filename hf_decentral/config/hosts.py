@@ -1,0 +1,55 @@
+"""Parse the setting ``hosts``, for training and for all commands."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hf_decentral.errors import out_of_range
+from hf_decentral.log import warn_once
+
+_EXPECTED = "the number of hosts, or the workers of each as in '4,4,2'"
+
+
+def parse_hosts(given: str | int | Sequence[int]) -> int | tuple[int, ...]:
+    """Return the number of hosts for ``"4"``, and the workers of each host for ``"4,4,2"``."""
+    try:
+        parts = str(given).split(",") if isinstance(given, str | int) else list(given)
+        counts = tuple(int(str(part).removesuffix(".0")) for part in parts)
+    except (TypeError, ValueError):
+        counts = ()
+    if not counts or min(counts) < 1:
+        raise out_of_range("hosts", given, _EXPECTED, "correct it, or leave it out")
+    return counts[0] if len(counts) == 1 and isinstance(given, str | int) else counts
+
+
+def assign_hosts(hosts: str | int | Sequence[int], workers: int) -> tuple[int, ...]:
+    """Return the host of each worker: ``(0, 0, 0, 0, 1, 1)`` for ``"4,2"``.
+
+    A number of hosts shares the workers out in their order, as evenly as possible.
+    """
+    counts = parse_hosts(hosts)
+    if isinstance(counts, int):
+        if counts > workers:
+            raise out_of_range(
+                "hosts", counts, f"at most {workers}, the number of workers", "name fewer hosts"
+            )
+        return tuple(worker * counts // workers for worker in range(workers))
+    if sum(counts) != workers:
+        given = ",".join(map(str, counts))
+        raise out_of_range("hosts", given, f"{_EXPECTED}, {workers} in all", "count the workers of each host")
+    return tuple(host for host, count in enumerate(counts) for _ in range(count))
+
+
+def assign_training_hosts(hosts: int | Sequence[int] | None, workers: int) -> tuple[int, ...] | None:
+    """Return the host of each worker in training, or None if the hosts are to be detected.
+
+    This is the one exception to :func:`assign_hosts`: released training scripts give the size of their only
+    host as ``hosts=N``.
+    """
+    if hosts == workers > 1:
+        warn_once(
+            f"hosts={hosts} with {workers} workers is read as one host with {workers} workers. Write "
+            f"hosts=1 for that, or add workers_per_host=1 for {hosts} hosts with one worker each."
+        )
+        hosts = 1
+    return None if hosts is None else assign_hosts(hosts, workers)

@@ -1,0 +1,150 @@
+"""Reconcile settings that depend on each other.
+
+A weaker source may set what a stronger one makes needless: a launch file's topology yields to an algorithm on
+the command line. Settings that conflict within one source are an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hf_decentral.averaging.rules import split
+from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, check_for_all_reduce, check_for_gossip
+from hf_decentral.config.settings import Settings, import_algorithms
+from hf_decentral.config.strategy import ALLREDUCE, AUTO, Strategy, is_auto
+from hf_decentral.errors import SettingsError, no_period, out_of_range
+from hf_decentral.network import LIGHTHOUSE_COMM_TIMEOUT, split_address
+
+
+def reconcile_settings(values: dict[str, Any], sources: dict[str, str], ranks: Mapping[str, int]) -> None:
+    """Update the values and their sources in place, or raise a SettingsError.
+
+    Args:
+        ranks: of each setting's source; 0 is the strongest.
+    """
+    _apply_algorithm(values, sources, ranks)
+    _reconcile_hosts(values, ranks)
+    _reconcile_auto(values, ranks)
+    _reconcile_averaging(values, sources, ranks)
+    _reconcile_lighthouse(values, sources)
+
+
+def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Mapping[str, int]) -> None:
+    """Replace defaults and weaker settings by those of a named algorithm."""
+    name, own = values["algorithm"], ranks["algorithm"]
+    if name is None:
+        if values["period"] is not None:
+            raise no_period(None, values["topology"], values["period"])
+        return
+    algorithm = import_algorithms().build(name)
+    if algorithm.alone:
+        raise SettingsError(
+            f"algorithm={name!r} was given to a run of real processes",
+            f"expected one with a step that all workers take: {algorithm.alone}",
+            f"compare it with `hf-decentral simulate --algorithms {name}`, or write the loop of each "
+            "process as scripts/ad_psgd.py does",
+        )
+    given = {setting: values[setting] for setting in ("order", "averaging") if ranks[setting] <= own}
+    algorithm = algorithm.every(values["period"]).using(**given)
+    base, asked = values["topology"], ranks["topology"] <= own
+    if base == ALLREDUCE and asked:
+        raise SettingsError(
+            f"algorithm={name!r} was given with topology='allreduce'",
+            "expected one of them: All-Reduce is the stock Trainer's, without neighbours",
+            "leave the algorithm out for the baseline, or name a topology such as 'aer'",
+        )
+    rounds = algorithm.rounds(Settings.topology if base == ALLREDUCE else base)
+    inner = rounds.removeprefix("every(").partition(", ")[2].removesuffix(")")  # of every(16, complete)
+    if asked and not algorithm.chooses and base not in (rounds, inner):
+        raise SettingsError(
+            f"algorithm={name!r} was given with topology={base!r}",
+            f"expected its own rounds, {rounds!r}",
+            "leave the topology out, and set the period for a round in every so many steps"
+            if "{period}" in algorithm.topology
+            else "leave one of them out",
+        )
+    values["topology"] = rounds
+    if not asked and (rounds != base or sources["topology"] == "default"):
+        sources["topology"] = f"algorithm {name}"
+    how = algorithm.how(base)
+    values["averaging"] = how["averaging"]  # with diloco, int4 is short for diloco(int4)
+    for setting in ("order", "averaging", "delay"):
+        if ranks[setting] > own:
+            values[setting], sources[setting] = how[setting], f"algorithm {name}"
+
+
+def _reconcile_hosts(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
+    hosts, size = values["hosts"], values["workers_per_host"]
+    if size is not None and isinstance(hosts, int):
+        values["hosts"] = (size,) * hosts
+    elif size is not None and ranks["workers_per_host"] <= ranks["hosts"]:
+        raise SettingsError(
+            f"workers_per_host={size} was given with hosts={hosts}",
+            "it goes with a number of hosts",
+            f"give hosts=2 for two hosts with {size} workers each, or leave both out to have the hosts found",
+        )
+
+
+def _reconcile_auto(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
+    if values["write_cluster"] is not None:
+        if not is_auto(values["topology"]):
+            raise SettingsError(
+                f"write_cluster={values['write_cluster']!r} was given with topology={values['topology']!r}",
+                "a run measures its cluster in first steps without exchanges, which only 'auto' takes",
+                "give topology='auto', or leave write_cluster out",
+            )
+        values["cluster"] = None  # the run measures it again
+    if is_auto(values["topology"]) and split(values["averaging"])[1]:
+        raise SettingsError(
+            f"averaging={values['averaging']!r} was given with topology={values['topology']!r}",
+            "what 'auto' predicts holds where all parameters are averaged in one way",
+            "name a topology, such as 'aer', or leave the rules out",
+        )
+    if values["cluster"] is not None and not is_auto(values["topology"]):
+        if ranks["cluster"] <= ranks["topology"]:
+            raise SettingsError(
+                f"cluster={values['cluster']!r} was given with topology={values['topology']!r}",
+                "what is known of the cluster serves the choice of a topology",
+                "give topology='auto', or leave the cluster out",
+            )
+        values["cluster"] = None
+
+
+def _reconcile_averaging(values: dict[str, Any], sources: dict[str, str], ranks: Mapping[str, int]) -> None:
+    if values["topology"] == ALLREDUCE and ranks["averaging"] > ranks["topology"]:
+        values["averaging"], sources["averaging"] = PLAIN, "default"
+    if Strategy.parse(values["topology"], values["averaging"]).gradient_format is not None:
+        check_for_all_reduce(values["averaging"])
+    elif values["averaging"] in GRADIENT_ONLY:
+        _require_all_reduce(values, sources)
+
+
+def _require_all_reduce(values: dict[str, Any], sources: dict[str, str]) -> None:
+    """Choose All-Reduce for a format that gossip lacks, or refuse a run that asks for gossip."""
+    averaging, name = values["averaging"], values["topology"]
+    for setting in ("algorithm", "write_cluster"):
+        if values[setting] is not None:
+            check_for_gossip(averaging, f"with {setting}={values[setting]!r}, which needs gossip")
+    if name != AUTO and sources["topology"] != "default":
+        check_for_gossip(averaging, f"with topology={name!r} ({sources['topology']})")
+    values.update(topology=ALLREDUCE, cluster=None)
+    sources["topology"] = f"averaging {averaging}"
+
+
+def _reconcile_lighthouse(values: dict[str, Any], sources: dict[str, str]) -> None:
+    """Require slot and slots, and shorten the deadline, since the others wait that long for a silent host."""
+    needed = ("lighthouse", "slot", "slots")
+    if not (given := [name for name in (*needed, "join_timeout") if values[name] is not None]):
+        return
+    if missing := [name for name in needed if name not in given]:
+        raise SettingsError(
+            f"{given[0]}={values[given[0]]!r} was given without {' and '.join(missing)}",
+            "fault-tolerant training needs lighthouse, slot and slots",
+            "start each host with --lighthouse HOST:PORT --slot K --slots N",
+        )
+    split_address(values["lighthouse"])
+    if values["slot"] >= values["slots"]:
+        raise out_of_range("slot", values["slot"], f"0 to {values['slots'] - 1}", "slots count from 0")
+    if sources["comm_timeout"] == "default":
+        values["comm_timeout"] = LIGHTHOUSE_COMM_TIMEOUT

@@ -1,0 +1,199 @@
+"""Declare the settings of a run. A new one takes a field in :class:`Settings` and a key in :class:`Given`.
+
+The plugin's arguments, the environment, launch files, and the flags of the Trainer and the scripts follow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import Field, dataclass, fields, make_dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Optional, TypedDict, get_type_hints
+
+from hf_decentral.codecs.formats import FORMATS, PLAIN
+from hf_decentral.config.hosts import parse_hosts
+from hf_decentral.config.options import option
+from hf_decentral.config.strategy import Strategy
+from hf_decentral.config.values import (
+    one_of,
+    parse_averaging,
+    parse_text,
+    parse_topology,
+    positive_number,
+    whole_number,
+)
+from hf_decentral.engine import Order
+from hf_decentral.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
+from hf_decentral.optimizers.accum_adam import HORIZONS
+
+if TYPE_CHECKING:
+    from hf_decentral.optimizers.algorithms import Algorithm
+
+
+def import_algorithms() -> Any:
+    """Return the module with the table of algorithms. Only a run that names one loads it."""
+    from hf_decentral.optimizers import algorithms
+
+    return algorithms
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The resolved settings of a run. Each field has its help, its default and its parser.
+
+    Attributes:
+        sources: pairs of a setting's name and where it was found.
+    """
+
+    topology: str = option(
+        "Who averages parameters with whom: aer, hierarchical, complete, one_peer_exponential, base_graph or "
+        "ring; a schedule such as 'every(8, ring)' or 'then(complete, 500, aer)'; auto, chosen after "
+        "measuring the first steps; or allreduce, to average gradients. See `hf-decentral topology show`.",
+        "aer",
+        parse=parse_topology,
+    )
+    accum: int = option(
+        "Optimizer steps over which accumadam(w) accumulates gradients before it updates its moments.",
+        4,
+        parse=whole_number("steps"),
+    )
+    horizon: str = option(
+        "What the betas of accumadam(w) count: windows (as published) or steps.",
+        "windows",
+        parse=one_of(lambda: HORIZONS),
+    )
+    averaging: str = option(
+        f"What is sent. All-Reduce takes {', '.join(FORMATS)}; gossip takes those down to 4 bits, and "
+        "methods such as top_k(0.01).",
+        PLAIN,
+        parse=parse_averaging,
+    )
+    order: str = option(
+        "When gossip averages: awc (during the next gradient), atc (after the step) or cta (before the "
+        "gradient).",
+        Order.AWC.value,
+        parse=one_of(lambda: [order.value for order in Order]),
+    )
+    comm_timeout: float = option(
+        f"Seconds to wait for another worker. With a lighthouse the default is {LIGHTHOUSE_COMM_TIMEOUT:g}.",
+        COMM_TIMEOUT,
+        parse=positive_number("seconds"),
+    )
+    hosts: int | tuple[int, ...] | None = option(
+        "Number of hosts, or the workers of each, as 4,4,2. Default: detected.",
+        parse=lambda name, value: parse_hosts(value),
+        flag_type=str,
+    )
+    workers_per_host: int | None = option(
+        "Workers on each host, beside the number of hosts.", parse=whole_number("workers")
+    )
+    bucket_mb: float = option(
+        "Megabytes of parameters that are exchanged as one bucket.", 4.0, parse=positive_number("megabytes")
+    )
+    algorithm: str | None = option(
+        "An algorithm from the literature, such as slowmo, diloco or choco; see `hf-decentral algorithms`. "
+        "It chooses the settings and the optimizer that are not given.",
+        parse=one_of(lambda: import_algorithms().names()),
+    )
+    period: int | None = option(
+        "Steps from one round of the algorithm to the next. Default: its own.", parse=whole_number("steps")
+    )
+    delay: int | None = option(
+        "Local steps that an exchange may take. Default: that of the order.", parse=whole_number("steps")
+    )
+    cluster: str | None = option(
+        "File of `hf-decentral calibrate`, from which the topology auto chooses without measuring.",
+        parse=parse_text,
+    )
+    write_cluster: str | None = option(
+        "File to which the topology auto writes what it measured, for `hf-decentral plan --cluster`.",
+        parse=parse_text,
+    )
+    sources: tuple[tuple[str, str], ...] = ()
+    lighthouse: str | None = option(
+        "HOST:PORT of `hf-decentral lighthouse`, with which training survives lost hosts.", parse=parse_text
+    )
+    slot: int | None = option(
+        "With a lighthouse, the number of this host, from 0.", parse=whole_number("", 0)
+    )
+    slots: int | None = option("With a lighthouse, the number of hosts.", parse=whole_number("hosts"))
+    join_timeout: float | None = option(
+        "With a lighthouse, seconds to wait for a majority or for a host that compiles. "
+        f"Default: {JOIN_TIMEOUT:g}.",
+        parse=positive_number("seconds"),
+    )
+
+    @cached_property
+    def strategy(self) -> Strategy:
+        """The parsed ``topology`` and ``averaging``."""
+        return Strategy.parse(self.topology, self.averaging)
+
+    @property
+    def auto(self) -> bool:
+        """Whether the topology is yet to be chosen."""
+        return self.strategy.is_auto
+
+    def build_algorithm(self) -> Algorithm | None:
+        """Return the named algorithm, or None."""
+        return None if self.algorithm is None else import_algorithms().build(self.algorithm)
+
+    def is_given(self, name: str) -> bool:
+        """Return whether the user or an algorithm has set a setting."""
+        return dict(self.sources).get(name, "default") != "default"
+
+    def describe(self) -> str:
+        """Return all settings with their sources, on one line."""
+        shown = {name: getattr(self, name) for name, _ in self.sources}
+        if isinstance(self.hosts, tuple):
+            shown["hosts"] = ",".join(map(str, self.hosts))
+        elif self.hosts is None:
+            shown["hosts"] = "found"
+        if self.strategy.gossip_averaging not in (None, self.averaging):
+            shown["averaging"] = f"{self.averaging} after gossip in {self.strategy.gossip_averaging}"
+        return ", ".join(f"{n}={shown[n]} ({source})" for n, source in self.sources if shown[n] is not None)
+
+
+class Given(TypedDict, total=False):
+    """The settings beside ``topology`` as keyword arguments, for editors. None means not given."""
+
+    accum: int | None
+    horizon: str | None
+    averaging: str | None
+    order: str | None
+    comm_timeout: float | None
+    hosts: str | int | Sequence[int] | None
+    workers_per_host: int | None
+    bucket_mb: float | None
+    algorithm: str | None
+    period: int | None
+    delay: int | None
+    cluster: str | None
+    write_cluster: str | None
+    lighthouse: str | None
+    slot: int | None
+    slots: int | None
+    join_timeout: float | None
+
+
+FIELDS = {field.name: field for field in fields(Settings) if field.metadata}
+NAMES = tuple(FIELDS)
+
+
+def parse_setting(name: str, value: Any) -> Any:
+    """Return a setting's value as its type, or raise a SettingsError if no run can use it."""
+    return None if value is None else FIELDS[name].metadata["parse"](name, value)
+
+
+def _make_flag(field: Field[Any]) -> tuple[str, Any, Any]:
+    kind = field.metadata.get("flag_type") or get_type_hints(Settings)[field.name]
+    default = "" if field.default is None else f" Default: {str(field.default).removesuffix('.0')}."
+    return field.name, Optional[kind], option(field.metadata["help"] + default)  # noqa: UP045
+
+
+SettingFlags: Any = make_dataclass("SettingFlags", map(_make_flag, FIELDS.values()), kw_only=True, repr=False)
+"""A base for a script's dataclass of flags. A setting is None unless given, so other sources apply."""
+
+
+def read_flags(flags: object) -> dict[str, Any]:
+    """Return the settings among an object's attributes, as arguments for the plugin."""
+    return {name: getattr(flags, name, None) for name in NAMES}

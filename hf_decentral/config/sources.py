@@ -1,0 +1,98 @@
+"""Take each setting from the first source that has it.
+
+The order is: an argument, the environment (``DECENTRAL_TOPOLOGY=ring``), the file named by
+``DECENTRAL_CONFIG``, the file of ``accelerate launch``, a named algorithm, the default.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from hf_decentral.codecs.formats import check_for_all_reduce
+from hf_decentral.config.launch_file import PREFIX, read_settings
+from hf_decentral.config.reconcile import reconcile_settings
+from hf_decentral.config.settings import NAMES, Settings, parse_setting
+from hf_decentral.config.strategy import ALLREDUCE
+from hf_decentral.errors import unknown_name
+from hf_decentral.startup import launcher_config
+
+# Set by `hf-decentral launch`: the averaging of a run that uses All-Reduce because nothing names a topology.
+_DEFAULT_AVERAGING = "DECENTRAL_DEFAULT_AVERAGING"
+
+
+def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> Settings:
+    """Return the settings of a run, checked one by one and against each other.
+
+    Args:
+        explicit: arguments; None stands for one that was not given.
+        environment: None: that of this process.
+
+    Raises:
+        SettingsError: an unknown name (the nearest is offered), a value out of range, an unusable file, or
+            settings that conflict.
+    """
+    _check_names("setting", explicit)
+    places = [
+        ("argument", {name: value for name, value in explicit.items() if value is not None}),
+        *_read_sources(os.environ if environment is None else environment),
+        ("default", {name: getattr(Settings, name) for name in NAMES}),
+    ]
+    ranks = {name: next(k for k, (_, place) in enumerate(places) if name in place) for name in NAMES}
+    sources = {name: places[rank][0] for name, rank in ranks.items()}
+    values = {name: parse_setting(name, places[rank][1][name]) for name, rank in ranks.items()}
+    reconcile_settings(values, sources, ranks)
+    return Settings(**values, sources=tuple(sources.items()))
+
+
+def read_launch_settings() -> dict[str, tuple[Any, str]]:
+    """Return the unchecked value and the source of each setting that the environment or a file names."""
+    places = reversed(_read_sources(os.environ))
+    found = {name: (value, source) for source, place in places for name, value in place.items()}
+    default = os.environ.get(_DEFAULT_AVERAGING)
+    return {"averaging": (default, _DEFAULT_AVERAGING)} | found if default else found
+
+
+def check_values(values: Mapping[str, Any]) -> None:
+    """Check each name and value by itself; whether they conflict may depend on the script."""
+    _check_names("setting", values)
+    for name, value in values.items():
+        parse_setting(name, value)
+
+
+def default_to_all_reduce(run: Settings) -> Settings:
+    """Return the settings for a script written for DDP: All-Reduce, unless a topology is named."""
+    if run.is_given("topology"):
+        return run
+    if default := os.environ.get(_DEFAULT_AVERAGING):
+        chosen = ["topology"] if run.is_given("averaging") else ["topology", "averaging"]
+        sources = dict(run.sources) | dict.fromkeys(chosen, _DEFAULT_AVERAGING)
+        averaging = run.averaging if run.is_given("averaging") else default
+        run = replace(run, averaging=averaging, sources=tuple(sources.items()))
+    check_for_all_reduce(run.averaging)
+    return replace(run, topology=ALLREDUCE)
+
+
+def _read_sources(environment: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:
+    """Return the settings of the environment and of the files, highest precedence first."""
+    own = {key.lower(): value for key, value in environment.items() if key.startswith(PREFIX.upper())}
+    config = own.pop(f"{PREFIX}config", "")
+    own.pop(_DEFAULT_AVERAGING.lower(), None)
+    _check_names("setting in the environment:", own, PREFIX, ("config",))
+    places = [("environment", {key.removeprefix(PREFIX): value for key, value in own.items() if value})]
+    if config:
+        places.append((config, read_settings(Path(config), "DECENTRAL_CONFIG", NAMES, plain=True)))
+    path = launcher_config()
+    if path is not None:
+        places.append((str(path), read_settings(path, "accelerate launch --config_file", NAMES, plain=False)))
+    return places
+
+
+def _check_names(what: str, given: Iterable[str], prefix: str = "", others: Sequence[str] = ()) -> None:
+    known = [prefix + name for name in (*NAMES, *others)]
+    for name in given:
+        if name not in known:
+            raise unknown_name(what, name, known)

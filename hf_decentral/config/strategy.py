@@ -1,0 +1,70 @@
+"""Parse ``topology`` and ``averaging`` into what a run does: gossip, All-Reduce, or one after the other."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from hf_decentral.codecs.formats import QUANTIZED, for_gossip
+
+ALLREDUCE = "allreduce"
+"""The value of ``topology`` with which workers average gradients instead of gossiping."""
+
+AUTO = "auto"
+"""Stands for a topology that the run chooses once it knows its cluster."""
+
+
+@dataclass(frozen=True)
+class Strategy:
+    """How the workers of a run synchronize.
+
+    Attributes:
+        gossip_topology: None if the run never gossips.
+        gossip_averaging: what gossip sends.
+        gradient_format: what All-Reduce sends; None if the run never reduces gradients.
+        switch_step: the step from which All-Reduce replaces gossip, if the run does both.
+    """
+
+    gossip_topology: str | None = None
+    gossip_averaging: str | None = None
+    gradient_format: str | None = None
+    switch_step: int | None = None
+
+    @classmethod
+    def parse(cls, topology: str, averaging: str) -> Strategy:
+        """Return the strategy of these two settings, without checking them."""
+        if topology == ALLREDUCE:
+            return cls(gradient_format=averaging)
+        first, step = split_switch(topology)
+        return cls(first, averaging) if step is None else cls(first, for_gossip(averaging), averaging, step)
+
+    @property
+    def gossips(self) -> bool:
+        """Whether the run gossips, at least in its first steps."""
+        return self.gossip_topology is not None
+
+    @property
+    def quantizes_gradients(self) -> bool:
+        """Whether gradients are quantized between hosts."""
+        return self.gradient_format in QUANTIZED
+
+    @property
+    def is_auto(self) -> bool:
+        """Whether the topology is yet to be chosen."""
+        return is_auto(self.gossip_topology or "")
+
+
+def split_switch(topology: str) -> tuple[str, int | None]:
+    """Split ``"then(aer, 500, allreduce)"`` into ``"aer"`` and 500. Other topologies have no such step."""
+    parts = re.fullmatch(rf"then\((.+),\s*(\d+),\s*{ALLREDUCE}\)", topology.strip())
+    return (topology, None) if parts is None else (parts[1], int(parts[2]))
+
+
+def is_auto(topology: str) -> bool:
+    """Return whether a topology is yet to be chosen, as ``"auto"`` or ``"every(4, auto)"`` is."""
+    return AUTO in re.findall(r"\w+", topology)
+
+
+def replace_auto(topology: str, choice: str) -> str:
+    """Return the topology with the choice in the place of ``auto``."""
+    return re.sub(rf"\b{AUTO}\b", choice, topology)

@@ -1,0 +1,76 @@
+"""Convert the value of one setting to its type, or raise a SettingsError that names the setting."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from hf_decentral import averaging, topology
+from hf_decentral.averaging.rules import split
+from hf_decentral.codecs.formats import GRADIENT_ONLY, check_for_gossip
+from hf_decentral.config.strategy import ALLREDUCE, AUTO, split_switch
+from hf_decentral.errors import out_of_range, unknown_name
+
+Parser = Callable[[str, Any], Any]
+"""Takes the name of a setting and a value that is not None."""
+
+
+def whole_number(unit: str, least: int = 1) -> Parser:
+    """Return a parser of whole numbers from ``least`` on."""
+    return _number_parser(int, least - 1, f"a whole number{unit and f' of {unit}'}, {least} or more")
+
+
+def positive_number(unit: str) -> Parser:
+    """Return a parser of finite numbers above 0."""
+    return _number_parser(float, 0, f"{unit}, more than 0")
+
+
+def _number_parser(kind: type[int | float], above: int, expected: str) -> Parser:
+    def parse(name: str, value: Any) -> float:
+        try:
+            number = kind(value)
+            if above < number < float("inf") and number == float(value) and not isinstance(value, bool):
+                return number
+        except (TypeError, ValueError, OverflowError):
+            pass
+        raise out_of_range(name, value, expected, "correct it, or leave it out")
+
+    return parse
+
+
+def one_of(list_names: Callable[[], Iterable[str]]) -> Parser:
+    """Return a parser of the listed names, in any case."""
+
+    def parse(name: str, value: Any) -> str:
+        text, known = str(value).strip().lower(), list(list_names())
+        if text not in known:
+            raise unknown_name(name, value, known)
+        return text
+
+    return parse
+
+
+def parse_text(name: str, value: Any) -> str:
+    """Return any value as text."""
+    return str(value)
+
+
+def parse_topology(name: str, value: Any) -> str:
+    """Return a topology, or a schedule of topologies, in its canonical spelling."""
+    text = str(value).strip().lower()
+    if "(" not in text:
+        return str(one_of(lambda: [ALLREDUCE, AUTO, *topology.names()])(name, value))
+    first, switch_step = split_switch(text)
+    canonical = topology.build(first, 1).name
+    return canonical if switch_step is None else f"then({canonical}, {switch_step}, {ALLREDUCE})"
+
+
+def parse_averaging(name: str, value: Any) -> str:
+    """Return a method and its rules. The names of parameters in the rules keep their case."""
+    method, rules = split(str(value))
+    if method in GRADIENT_ONLY and not rules:
+        return method
+    for each in (method, *(rule.averaging for rule in rules)):
+        check_for_gossip(each, "with rules for some parameters")
+        averaging.build(each)
+    return "; ".join((method, *filter(None, map(str.strip, str(value).split(";")[1:]))))

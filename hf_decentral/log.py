@@ -1,0 +1,25 @@
+"""Show notes and warnings to the user, without repeating them on every worker."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from functools import cache
+
+logger = logging.getLogger(__name__)
+
+
+def show(line: str) -> None:
+    """Show a line through logging if that is configured, and otherwise on standard error."""
+    if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
+        logger.info(line)
+    else:
+        sys.stderr.write(f"{line}\n")
+
+
+@cache
+def warn_once(message: str) -> None:
+    """Log a warning once per host."""
+    if os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
+        logger.warning(message)

@@ -1,0 +1,129 @@
+"""Deal a script's data to the slots of a run, as Accelerate deals batches to the workers of DDP."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from accelerate import Accelerator
+from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler, get_sampler
+from torch.utils.data import DataLoader, IterableDataset, Subset
+
+from hf_decentral.config.settings import Settings
+from hf_decentral.errors import DataError
+
+
+def check_indexed(dataset: Any) -> None:
+    """Refuse training data in which a joining host could not find its place."""
+    if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
+        raise DataError(
+            f"the training data is a {type(dataset).__name__}",
+            "with a lighthouse it has a length and indexed rows, so that a joining host finds its place",
+            "load it without streaming",
+        )
+
+
+def shard_dataset(dataset: Any, slot: int, slots: int) -> Any:
+    """Return one in ``slots`` rows. Shares are filled up with the first rows, so epochs end together."""
+    check_indexed(dataset)
+    # A fixed place in each group would give a slot one class, if the classes take turns.
+    turns = random.Random(0)
+    firsts = range(0, len(dataset), slots)
+    rows = [(first + (slot + int(turns.random() * slots)) % slots) % len(dataset) for first in firsts]
+    return dataset.select(rows) if hasattr(dataset, "column_names") else Subset(dataset, rows)
+
+
+def shard_loader(
+    loader: DataLoader[Any], accelerator: Accelerator, run: Settings, seeds: dict[int, int]
+) -> Any:
+    """Prepare a loader so that it yields this process's share of the batches that DDP would read.
+
+    Args:
+        seeds: of each prepared loader's order, by its number. Checkpoints and joining replace them.
+    """
+    check_indexed(loader.dataset)
+    number, generator = len(accelerator._dataloaders), getattr(get_sampler(loader), "generator", None)
+    given = accelerator.dataloader_config.data_seed
+    seeds.setdefault(number, (generator or torch).initial_seed() if given is None else given)
+    prepare = partial(accelerator.prepare, loader)
+    dealt: Any = deal_batches(prepare, accelerator, run, lambda: seeds[number], lambda: dealt.iteration)
+    if dealt is None:
+        raise DataError(
+            "plugin.shard() was given a loader that is prepared already, or dispatches or has no batches",
+            "expected a DataLoader with a batch size or a batch sampler, and dispatch_batches off",
+            "call it before accelerator.prepare(), or pass it the data set instead",
+        )
+    return dealt
+
+
+def deal_batches(
+    build: Callable[[], Any],
+    accelerator: Accelerator,
+    run: Settings,
+    seed: Callable[[], int],
+    epoch: Callable[[], int],
+) -> Any | None:
+    """Return a loader with this process's share of every global batch.
+
+    Args:
+        build: returns a loader that the Accelerator has prepared. If it has not, the result is None.
+        seed, epoch: return the run's seed and the present epoch, which fix the order on all hosts alike.
+    """
+    state, own = accelerator.state, (accelerator.num_processes, accelerator.process_index)
+    total = (run.slots or 1) * own[0]
+    state.num_processes, state.process_index = total, (run.slot or 0) * own[0] + own[1]
+    try:
+        with _seeded(seed()):
+            loader = build()
+    finally:
+        state.num_processes, state.process_index = own
+    if total == 1:
+        return loader
+    shard = loader.batch_sampler if isinstance(loader, DataLoaderShard) else None
+    if not isinstance(shard, BatchSamplerShard) or shard.num_processes != total:
+        return None
+    shard.batch_sampler = SeededBatches(shard.batch_sampler, seed, epoch)
+    return loader
+
+
+class SeededBatches:
+    """A batch sampler whose order is the same on all hosts, though each has its own random numbers."""
+
+    def __init__(self, batches: Any, seed: Callable[[], int], epoch: Callable[[], int]) -> None:
+        self._batches, self._seed, self._epoch = batches, seed, epoch
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__dict__.get("_batches"), name)
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        sampler = getattr(self._batches, "sampler", self._batches)
+        seed = (self._seed() + self._epoch()) % 2**64
+        if isinstance(sampler, SeedableRandomSampler):
+            sampler.initial_seed, sampler.epoch = seed, 0
+        if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+            generator.manual_seed(seed)
+        with _seeded(seed):
+            return iter([list(batch) for batch in self._batches])
+
+
+@contextmanager
+def _seeded(seed: int) -> Iterator[None]:
+    """Seed the global generators of Python, NumPy and torch on the CPU, and restore them afterwards."""
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    random.seed(seed)
+    np.random.seed(seed % 2**32)
+    torch.default_generator.manual_seed(seed)
+    try:
+        yield
+    finally:
+        random.setstate(states[0])
+        np.random.set_state(states[1])
+        torch.set_rng_state(states[2])
