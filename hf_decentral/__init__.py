@@ -21,7 +21,7 @@ from hf_decentral._later import later
 if TYPE_CHECKING:
     from hf_decentral import averaging, topology
     from hf_decentral.engine import decentralize, gossip
-    from hf_decentral.engine.all_reduce import CodedAllReduce
+    from hf_decentral.engine.all_reduce import QuantizedAllReduce
     from hf_decentral.errors import DecentralizedError
     from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
     from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
         DecentralizedTrainingArguments,
     )
 
+    CodedAllReduce = QuantizedAllReduce
+
 __all__ = [
     "AccumAdam",
     "AccumAdamW",
@@ -44,6 +46,7 @@ __all__ = [
     "DecentralizedSeq2SeqTrainingArguments",
     "DecentralizedTrainer",
     "DecentralizedTrainingArguments",
+    "QuantizedAllReduce",
     "averaging",
     "decentralize",
     "gossip",
@@ -57,7 +60,8 @@ __getattr__ = later(
     {
         "AccumAdam": "optimizers.accum_adam",
         "AccumAdamW": "optimizers.accum_adam",
-        "CodedAllReduce": "engine.all_reduce",
+        "CodedAllReduce": "engine.all_reduce",  # the released name of the next
+        "QuantizedAllReduce": "engine.all_reduce",
         "DecentralizedError": "errors",
         "DecentralizedPlugin": "plugin.plugin",
         "DecentralizedSeq2SeqTrainer": "trainer",

@@ -97,7 +97,7 @@ def _finished(kind: type[DecentralizedError], text: str) -> DecentralizedError:
     return error
 
 
-def expectation(error: DecentralizedError) -> str:
+def get_expectation(error: DecentralizedError) -> str:
     """What was expected, for a table that already shows what was given."""
     return str(error).split(_BETWEEN)[1]
 
@@ -200,12 +200,12 @@ def wrong_checkpoint(saved: str, expected: str) -> MismatchError:
     )
 
 
-def refer_to(teller: int, error: DecentralizedError) -> None:
+def refer_to_worker(teller: int, error: DecentralizedError) -> None:
     """Shorten an error that several workers have to what happened, and the worker that tells the rest."""
     error.args = (f"{str(error).splitlines()[0]} The error of worker {teller} says what to do.",)
 
 
-def by_worker(problems: dict[int, str]) -> str:
+def format_by_worker(problems: dict[int, str]) -> str:
     """What each worker says, in one line."""
     return "; ".join(f"worker {worker}: {text}" for worker, text in sorted(problems.items()))
 
@@ -227,7 +227,7 @@ def workers_disagree(subject: str, majority: str, others: dict[int, str]) -> Mis
     )
 
 
-def lacking(flag: str, why: str) -> SettingsError:
+def missing_flag(flag: str, why: str) -> SettingsError:
     """Something without which nothing can be predicted."""
     return SettingsError(
         f"no {flag} was given",

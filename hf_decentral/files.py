@@ -153,7 +153,7 @@ def _describe_repeats(path: Path, keys: Iterable[str]) -> list[str]:
     ]
 
 
-def page(width: int = 160) -> Console:
+def make_console(width: int = 160) -> Console:
     """Where a table goes: the terminal, or at least so many characters a line in a file."""
     from rich.console import Console  # here: a training run writes files but prints no table
 
@@ -168,12 +168,12 @@ def manual_page(name: str) -> Path:
     return (installed if installed.is_dir() else package.parent / "docs") / name
 
 
-def plain(value: Any) -> Any:
+def to_jsonable(value: Any) -> Any:
     """A result as JSON has it: a number that is not finite becomes null, since JSON knows none."""
     if isinstance(value, Mapping):
-        return {name: plain(item) for name, item in value.items()}
+        return {name: to_jsonable(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(item) for item in value]
+        return [to_jsonable(item) for item in value]
     return None if isinstance(value, float) and not isfinite(value) else value
 
 

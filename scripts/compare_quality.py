@@ -45,9 +45,9 @@ from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.tiles import bits_per_number
 from hf_decentral.config.strategy import split_switch
 from hf_decentral.engine import averaged, decentralize, gossip
-from hf_decentral.engine.consensus import unite_moments
+from hf_decentral.engine.consensus import average_moments
 from hf_decentral.engine.reduction import SimulatedAllReduce
-from hf_decentral.engine.switch_handler import then_idle
+from hf_decentral.engine.switch_handler import build_gossip_phase
 from hf_decentral.experiments.compare import time_to_loss
 from hf_decentral.optimizers.accum_adam import AccumAdamW
 from hf_decentral.text import TextData, load_text
@@ -188,7 +188,7 @@ def optimizer_for(run: Run, stack: Stack) -> torch.optim.Optimizer:
     if run.begins is None:
         topology = topologies.build(run.topology, run.workers)
     else:
-        topology = then_idle(split_switch(run.topology)[0], run.begins, run.workers)
+        topology = build_gossip_phase(split_switch(run.topology)[0], run.begins, run.workers)
     if run.complete_steps:
         topology = topologies.then(topologies.build("complete", run.workers), run.complete_steps, topology)
     local: torch.optim.Optimizer
@@ -281,8 +281,8 @@ def advance(run: Run, step: int, optimizer: torch.optim.Optimizer, stack: Stack)
     optimizer.step()
     optimizer.zero_grad()
     if step + 1 == run.begins:
-        gossip(optimizer).unite(stack)
-        unite_moments(optimizer, gossip(optimizer).transport)
+        gossip(optimizer).average_parameters(stack)
+        average_moments(optimizer, gossip(optimizer).transport)
 
 
 @torch.no_grad()

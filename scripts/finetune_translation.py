@@ -51,7 +51,7 @@ from hf_decentral.text.metrics import find_wordnet, wordnet_warning
 from hf_decentral.text.models import read_inner_dropout, task_prefix
 from hf_decentral.text.pairs import clean
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
-from hf_decentral.trainer.arguments import settle
+from hf_decentral.trainer.arguments import resolve_arguments
 from hf_decentral.trainer.saving import checkpoints, complete
 
 # Defaults from scratch (the paper's), and with --model.
@@ -187,7 +187,7 @@ def check(s: Settings) -> None:
             "it scores --model, and would overwrite that run's results",
             "give the run's folder as --model, and a new --output_dir",
         )
-    if settle(s).lighthouse:
+    if resolve_arguments(s).lighthouse:
         raise unsupported("finetune_translation.py", "its batches by tokens are planned for fixed workers")
 
 
@@ -274,7 +274,7 @@ def prepare(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
 
 def begin(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLog]:
     """The Trainer, the splits, and a timer."""
-    with preparing(settle(s).comm_timeout):  # hosts may finish hours apart
+    with preparing(resolve_arguments(s).comm_timeout):  # hosts may finish hours apart
         model, tokenizer, data = prepare(s)
     encoded = {name: tokens for name, (_, tokens) in data.items()}
     if "validation" not in data and s.eval_strategy != "no" and not s.load_best_model_at_end:
@@ -385,7 +385,7 @@ def finish(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLog)
         for name, lines in (("predictions.txt", predictions), ("references.txt", references)):
             (folder / name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         about |= score(s, predictions, references)
-    files.write_json(folder / "summary.json", files.plain(about))
+    files.write_json(folder / "summary.json", files.to_jsonable(about))
     shown = ("bleu", "bleu_signature", "meteor", "val_loss", "tokens", "step_seconds")
     print("\n".join(f"{name}: {about[name]}" for name in shown if name in about))
 

@@ -152,7 +152,7 @@ def check(s: Settings) -> None:
             "--streaming", True, "tokens that --prepare_only can store", "leave one of them out"
         )
     if s.optim:
-        table.row(s.optim)
+        table.get_row(s.optim)
     if s.baseline and not s.prepare_only:
         read_run(Path(s.baseline))
 
@@ -322,7 +322,7 @@ def train(run: Run) -> dict[str, Any]:
         step = done + 1
         losses.append(train_step(run))
         if s.average_every and step % s.average_every == 0 and run.plugin.gossips:
-            run.plugin.unite()
+            run.plugin.average_parameters()
             run.meter.count_mean(run.model)
         run.step = step
         run.other_steps += live_hosts(run) - 1

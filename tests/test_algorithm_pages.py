@@ -64,7 +64,7 @@ def test_every_algorithm_has_a_page_and_every_page_a_row():
 
 def parts(algorithm: Algorithm) -> str:
     rounds = algorithm.topology.format(topology="TOPOLOGY", period=algorithm.period)
-    delay = algorithm.how("TOPOLOGY")["delay"]
+    delay = algorithm.to_arguments("TOPOLOGY")["delay"]
     words = [f"`{item}`" for item in (algorithm.optimizer, algorithm.order, algorithm.averaging, rounds)]
     words += [str(algorithm.period), "as the order" if delay is None else str(delay), str(algorithm.lr)]
     return f"| {' | '.join(words)} |"
@@ -111,7 +111,7 @@ def test_the_python_of_a_page_says_what_the_row_says(name: str):
     call = call_of(snippet, "decentralize")
     given = {word.arg: ast.literal_eval(word.value) for word in call.keywords if word.arg != "model"}
     given["topology"] = ast.literal_eval(call.args[1])
-    how = algorithm.how("ring")
+    how = algorithm.to_arguments("ring")
     assert given == {key: value for key, value in how.items() if value is not None}
 
     spaces: dict[str, Any] = {}
@@ -258,7 +258,7 @@ def test_the_index_tells_what_is_sent_and_kept(name: str):
     whole = WORKERS * SIDE * SIDE
     state = simulation.optimizer.state_dict()
     of_optimizer = _numbers([state["state"], state.get("inner", [])]) / whole
-    of_averaging = _numbers(simulation.handle.state()["states"]) / whole
+    of_averaging = _numbers(simulation.handle.state_dict()["states"]) / whole
     assert [round(of_optimizer, 1), round(of_averaging, 1)] == [
         float(part) for part in code(keeps)[0].split("+")
     ]

@@ -48,7 +48,7 @@ def test_the_constructor_makes_sentences() -> None:
     error = SettingsError("a b", "lr=0 or more", "d.")
     assert str(error) == "A b.\n  lr=0 or more.\n  D."
     assert str(SettingsError("a", "b", "did you mean c?")).endswith("\n  Did you mean c?")
-    assert errors.expectation(error) == "lr=0 or more."
+    assert errors.get_expectation(error) == "lr=0 or more."
 
 
 def test_the_tree() -> None:

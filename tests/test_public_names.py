@@ -12,7 +12,7 @@ import hf_decentral
 NAMES = {
     "AccumAdam",
     "AccumAdamW",
-    "CodedAllReduce",
+    "QuantizedAllReduce",
     "DecentralizedError",
     "DecentralizedPlugin",
     "DecentralizedSeq2SeqTrainer",

@@ -9,10 +9,10 @@ from typing import Any
 import torch.distributed as dist
 
 from hf_decentral.config.strategy import split_switch
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig
-from hf_decentral.engine.switch_handler import SwitchHandler, then_idle, unite_at
+from hf_decentral.engine.switch_handler import SwitchHandler, average_at_step, build_gossip_phase
 from hf_decentral.plugin.wrapping import ddp_kwargs
 from hf_decentral.topology import build
 from hf_decentral.topology.base import Hosts, Topology
@@ -31,7 +31,7 @@ class AllReduced:
         return self._sync
 
     @property
-    def coded(self) -> list[CodedAllReduce]:
+    def coded(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce of each model."""
         return list(self._sync._coded.values())
 
@@ -53,12 +53,16 @@ class AllReduced:
     def rounds(self, schedule: str, workers: int, hosts: Hosts) -> Topology:
         """Return the topology that ends at the switch, if the schedule has one."""
         first, begins = split_switch(schedule)
-        return build(first, workers, hosts) if begins is None else then_idle(first, begins, workers, hosts)
+        return (
+            build(first, workers, hosts)
+            if begins is None
+            else build_gossip_phase(first, begins, workers, hosts)
+        )
 
     def follow(self, optimizer: Any, model: Any) -> None:
         """End an optimizer's gossip at the switch."""
         if self.begins is not None:
-            unite_at(self.begins, optimizer, model)
+            average_at_step(self.begins, optimizer, model)
             self.watch(optimizer)
 
     def watch(self, optimizer: Any) -> None:

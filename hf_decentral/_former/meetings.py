@@ -29,7 +29,7 @@ from hf_decentral.timing.cluster import Purpose, uniform
 from hf_decentral.timing.members import Neighbours, partners
 from hf_decentral.transport import messages
 from hf_decentral.transport.background import Background
-from hf_decentral.transport.lost import Notes, cause_of
+from hf_decentral.transport.lost import Notes, describe_cause
 
 _HEADER, _PAYLOAD, _REPLY = 0, 1, 2  # tags
 _GOODBYE, _MEET = 0, 1  # what a header says
@@ -219,7 +219,7 @@ class Meetings:
             talk()
         except RuntimeError as error:
             waited = time.perf_counter() - began
-            self._error = self._explain([other], waited, cause_of(error))
+            self._error = self._explain([other], waited, describe_cause(error))
         except Exception as error:
             self._error = error
 

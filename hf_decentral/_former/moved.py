@@ -50,7 +50,7 @@ MODULES: dict[str, tuple[str, ...]] = {
 # A name that left its module, whether or not that module still exists.
 NAMES: dict[str, str] = {
     "bench.app.program": "_former.removed.benchmark",
-    "bench.report.page": "files.page",
+    "bench.report.page": "files.make_console",
     "bench.report.write_json": "_former.removed.write_json",
     "cli.demo.EVALUATIONS": "_former.demo.EVALUATIONS",
     "cli.demo.LOOK_SECONDS": "experiments.runner.POLL_SECONDS",
@@ -77,12 +77,12 @@ NAMES: dict[str, str] = {
     "codecs.rank_of": "_former.removed.rank_of",
     "engine.all_reduce.CODES": "codecs.formats.QUANTIZED",
     "engine.all_reduce.mean_in_codes": "_former.flat_mean.mean_in_codes",
-    "engine.all_reduce.piece": "codecs.tiles.piece_size",
+    "engine.all_reduce.piece": "codecs.tiles.choose_chunk_size",
     "errors.metrics.no_wordnet": "_former.removed.no_wordnet",
     "errors.sentence": "_former.removed.sentence",
     "errors.translation.nothing_to_average": "_former.removed.nothing_to_average",
     "planner.advise.ALIKE": "timing.planning.WORTH",
-    "plugin.all_reduced.codes_pay": "engine.gradient_handler.codes_pay",
+    "plugin.all_reduced.codes_pay": "engine.gradient_handler.should_quantize",
     "plugin.settings.resolve": "config.sources.resolve_settings",
     "plugin.settings.then_allreduce": "config.strategy.split_switch",
     "trainer.saving.load_owed": "trainer.saving.load_residuals",

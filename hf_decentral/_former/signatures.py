@@ -11,10 +11,12 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import wraps
 from importlib import import_module
-from inspect import signature
+from inspect import isfunction, signature
 from operator import attrgetter
 from types import ModuleType
 from typing import Any
+
+from hf_decentral._former.renamed import RENAMED
 
 Function = Callable[..., Any]
 Predicate = Callable[[tuple[Any, ...], dict[str, Any]], bool]
@@ -77,6 +79,24 @@ def _rename_fields(cls: str, **new: str) -> None:
     for old, name in new.items():
         _add(f"{cls}.{old}", property(attrgetter(name)))
 
+
+def _add_alias(home: str, old: str, new: str) -> None:
+    """Make ``old`` another name of ``new``. A method's alias also reaches a subclass's override."""
+    name, _, cls = home.partition(":")
+
+    def apply(module: ModuleType) -> None:
+        owner = getattr(module, cls) if cls else module
+        alias = current = getattr(owner, new)
+        if cls and isfunction(current):
+            alias = wraps(current)(lambda self, *args, **kwargs: getattr(self, new)(*args, **kwargs))
+        setattr(owner, old, alias)
+
+    PATCHES[name].append(apply)
+
+
+for _home, _names in RENAMED.items():
+    for _old, _new in _names.items():
+        _add_alias(_home, _old, _new)
 
 # ---- training ----
 

@@ -15,7 +15,7 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, codec_expands
 from hf_decentral.averaging.vectors import check_share, space, wide
-from hf_decentral.codecs.base import Codec, Span, chunks, finite_
+from hf_decentral.codecs.base import Codec, Span, finite_, split_for_cache
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -38,7 +38,7 @@ def fed_back(codec: Codec, gamma: float = 1.0) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         fitted = cast(Codec, state.scratch["codec"])
-        code, moved = scratch(x, fitted, state)
+        code, moved = allocate_scratch(x, fitted, state)
         moved.copy_(x)
         if "lost" in state:
             moved.add_(state["lost"])
@@ -48,7 +48,7 @@ def fed_back(codec: Codec, gamma: float = 1.0) -> Averaging:
             state["lost"] = torch.zeros_like(moved)
         for own, lost, word, step in zip(x, state["lost"], code, moved, strict=True):
             fitted.add_(lost.add_(own), word, -1.0)
-            for span in chunks(own):  # each span is still in the cache for the second line
+            for span in split_for_cache(own):  # each span is still in the cache for the second line
                 finite_(lost[span])
                 own[span].add_(step[span], alpha=gamma)
         state["sent"] = state.get("sent", 0) + 1
@@ -82,13 +82,13 @@ def remembered(codec: Codec, gamma: float) -> Averaging:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         fitted = cast(Codec, state.scratch["codec"])
         known, gap = state[f"known {round.key}"], state[f"gap {round.key}"]
-        code, moved = scratch(x, fitted, state)
+        code, moved = allocate_scratch(x, fitted, state)
         torch.sub(x, known, out=moved)
         encode(fitted, moved, code, state)
         yield from _differences(fitted, round, code, moved)
         for own, word, row in zip(known, code, range(len(x)), strict=True):
             fitted.add_(own, word, 1.0)
-            for span in chunks(own):
+            for span in split_for_cache(own):
                 x[row, span].add_(gap[row, span].add_(moved[row, span]), alpha=gamma)
         state["sent"] = state.get("sent", 0) + 1
         return x
@@ -133,7 +133,7 @@ def encode(codec: Codec, x: Tensor, code: Tensor, state: State) -> None:
             codec.encode(row, word, state.get("sent", 0))
 
 
-def scratch(x: Tensor, codec: Codec, state: State) -> tuple[Tensor, Tensor]:
+def allocate_scratch(x: Tensor, codec: Codec, state: State) -> tuple[Tensor, Tensor]:
     """The messages ``[W, size]`` of the workers here, and a vector ``[W, P]`` each."""
     if "code" not in state.scratch:
         state.scratch["code"] = x.new_zeros((len(x), codec.size(x.shape[1])), dtype=torch.uint8)

@@ -9,7 +9,7 @@ from typing import cast
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State
-from hf_decentral.averaging.compressed import coded_bytes, encode, scratch
+from hf_decentral.averaging.compressed import allocate_scratch, coded_bytes, encode
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.modulo import Modulo
 from hf_decentral.errors import ParameterError, out_of_range
@@ -46,7 +46,7 @@ def moniqua(bits: float, bound: float) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         codec = cast(Modulo, state.scratch["codec"])
-        code, moved = scratch(x, codec, state)
+        code, moved = allocate_scratch(x, codec, state)
         codec.widest.zero_()
         encode(codec, moved.copy_(x), code, state)
         yield Send(round, code, into=moved, codec=codec)

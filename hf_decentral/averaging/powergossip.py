@@ -12,7 +12,7 @@ from torch.autograd.profiler import record_function
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, mutual, needs
 from hf_decentral.averaging.vectors import space, wide
 from hf_decentral.codecs.base import Span, finite_
-from hf_decentral.codecs.low_rank import check_rank, matrices, shorter
+from hf_decentral.codecs.low_rank import check_rank, is_worth_factorizing, list_matrices
 from hf_decentral.errors import wrong_checkpoint
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -152,9 +152,9 @@ class _Parts:
         self.thin: list[_Thin] = []
         self.plain: list[tuple[slice, slice]] = []
         self.left = self.right = 0
-        for offset, rows, columns in matrices(layout):
+        for offset, rows, columns in list_matrices(layout):
             place, first = slice(offset, offset + rows * columns), self.left
-            if shorter(rank, rows, columns):
+            if is_worth_factorizing(rank, rows, columns):
                 self.left += rank * rows
                 second = slice(self.right, self.right + rank * columns)
                 self.right = second.stop

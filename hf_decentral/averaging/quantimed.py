@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State
-from hf_decentral.averaging.compressed import coded_bytes, scratch
+from hf_decentral.averaging.compressed import allocate_scratch, coded_bytes
 from hf_decentral.averaging.vectors import check_share
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.blockwise import Stochastic
@@ -32,7 +32,7 @@ def quantimed(bits: int, epsilon: float) -> Averaging:
         state.scratch["codec"] = codec
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        messages, moved = scratch(x, codec, state)
+        messages, moved = allocate_scratch(x, codec, state)
         count = state.get("sent", 0)
         rows = list(zip(state.local.workers, x, messages, moved, strict=True))
         for worker, own, message, _ in rows:

@@ -38,7 +38,7 @@ class Rule(NamedTuple):
         return self.names, self.steps > 0
 
 
-def split(averaging: str) -> tuple[str, tuple[Rule, ...]]:
+def parse_rules(averaging: str) -> tuple[str, tuple[Rule, ...]]:
     """The method of most parameters, and the rules for the others.
 
     Raises:
@@ -70,7 +70,7 @@ def _read(text: str, method: str) -> Rule:
     return Rule(names, method, 0) if how == "own" else Rule(names, how, 1)
 
 
-def mark(
+def apply_rules(
     model: nn.Module | None,
     trained: Sequence[Tensor],
     rules: Sequence[Rule],
@@ -117,18 +117,18 @@ def mark_ignored(model: nn.Module) -> None:
             mark_ignored(each)
 
 
-def unused(model: nn.Module | None, rules: Sequence[Rule]) -> list[Rule]:
+def find_unused_rules(model: nn.Module | None, rules: Sequence[Rule]) -> list[Rule]:
     """The rules for names that no parameter or buffer of a model has."""
     names = [name for name, _ in _named(model)]
     return [rule for rule in rules if not any(fnmatchcase(name, rule.names) for name in names)]
 
 
-def of_model(averaging: str, model: nn.Module, others: Iterable[nn.Module]) -> str:
+def select_rules(averaging: str, model: nn.Module, others: Iterable[nn.Module]) -> str:
     """The same without the rules for names that only others have of several models, as of a GAN."""
-    method, rules = split(averaging)
+    method, rules = parse_rules(averaging)
     texts = [text for text in map(str.strip, averaging.split(";")[1:]) if text]
-    elsewhere = {rule for other in others for rule in set(rules).difference(unused(other, rules))}
-    away = elsewhere.intersection(unused(model, rules))
+    elsewhere = {rule for other in others for rule in set(rules).difference(find_unused_rules(other, rules))}
+    away = elsewhere.intersection(find_unused_rules(model, rules))
     return "; ".join((method, *(text for text, rule in zip(texts, rules, strict=True) if rule not in away)))
 
 
@@ -154,11 +154,11 @@ def _place(tensor: Tensor) -> object:
     return (pointer, tensor.shape) if pointer else id(tensor)
 
 
-def rule_of(tensor: Tensor) -> int:
+def get_rule(tensor: Tensor) -> int:
     """The number of the rule of a parameter, from 1 on; 0: it is averaged as most are."""
     return abs(int(getattr(tensor, _RULE, 0)))
 
 
-def is_own(tensor: Tensor) -> bool:
+def is_worker_local(tensor: Tensor) -> bool:
     """Whether a worker keeps this parameter to itself."""
     return bool(getattr(tensor, _RULE, 0) < 0 or getattr(tensor, _IGNORED, False))

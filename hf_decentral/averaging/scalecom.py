@@ -21,7 +21,7 @@ from hf_decentral.averaging.base import (
 )
 from hf_decentral.averaging.pseudo_gradients import request_restart, restartable, schedule_restart
 from hf_decentral.averaging.vectors import check_share, remember, space
-from hf_decentral.codecs.base import FEW_BYTES, Codec, Span, aligned, finite_
+from hf_decentral.codecs.base import FEW_BYTES, Codec, Span, align_bytes, finite_
 from hf_decentral.codecs.sparse import sent_count
 from hf_decentral.rounds import Round, Row
 from hf_decentral.transport.wire import Send
@@ -119,7 +119,7 @@ class _Places(Codec):
 
     def size(self, numel: int) -> int:
         """See :meth:`Codec.size`."""
-        return aligned(4 * numel)
+        return align_bytes(4 * numel)
 
     def contraction(self, numel: int) -> float:
         """It sends no numbers."""

@@ -42,8 +42,8 @@ from hf_decentral.timing.measured import Measured, Probed, Shapes, content
 from hf_decentral.timing.predict import method
 from hf_decentral.timing.probe import Progress, naming, probe
 from hf_decentral.timing.timers import Steps, StepTimer
-from hf_decentral.transport.processes import numbered, place
-from hf_decentral.transport.stopwatch import now
+from hf_decentral.transport.processes import locate_process, number_hosts
+from hf_decentral.transport.stopwatch import read_clock
 
 STEPS_SHARE, LINKS_SHARE, CODES_SHARE, OVERHEADS_SHARE = 0.25, 0.25, 0.1, 0.4
 """Of the time."""
@@ -128,10 +128,10 @@ def time_steps(settings: Calibration, world: World, seconds: float, progress: Pr
     trainee = Trainee(read("none"), settings, world)
     optimizer: Any = trainee.loop.optimizer  # never None without communication
     watch = StepTimer(optimizer, trainee.loop.called)
-    until = now(world.device) + seconds
+    until = read_clock(world.device) + seconds
     for number in range(WARMUP_STEPS):
         trainee.step(number)
-        if number and now(world.device) > until:
+        if number and read_clock(world.device) > until:
             break
     own = fmean(record.compute_seconds + record.local_seconds for record in watch.records)
     fits = seconds / max(*world.gather(own), 1e-9)
@@ -160,10 +160,10 @@ def _release(device: torch.device) -> None:
 
 def _parts(own: Steps, settings: Calibration, world: World, progress: Progress) -> Parts:
     """Measure the links and the codes, and gather what all workers measured. Collective."""
-    size, device, places = own.parameter_bytes, world.device, world.gather(place())
+    size, device, places = own.parameter_bytes, world.device, world.gather(locate_process())
     # A launch file may name the hosts; workers that were started here stand where they were put.
     counts = None if STARTED in os.environ else resolve_settings({}).hosts
-    hosts = assign_training_hosts(counts, world.workers) or numbered(places)
+    hosts = assign_training_hosts(counts, world.workers) or number_hosts(places)
     seconds = LINKS_SHARE * settings.seconds
     probed = probe(hosts, largest_bytes=size, seconds=seconds, device=device, progress=progress)
     with torch.device("meta"):

@@ -95,7 +95,7 @@ def finish(settings: Calibration, raw: Mapping[str, Any]) -> None:
     table = Table("what", "measured", "of repeats, +-", title=title, header_style="bold")
     for row in rows(measured):
         table.add_row(*row)
-    console = files.page()
+    console = files.make_console()
     console.print(table)
     notes = [f"disturbed: {note}" for note in raw["disturbed"]]
     if LACKING in measured.about:

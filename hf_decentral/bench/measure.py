@@ -24,7 +24,7 @@ from hf_decentral.bench.namespaces import sent_bytes
 from hf_decentral.bench.settings import Benchmark
 from hf_decentral.bench.variants import BUCKETS, Variant, check
 from hf_decentral.engine import Gossip
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError
 
 _BYTES_SENT = slice(200, 208)  # tcpi_bytes_sent in struct tcp_info of linux/tcp.h
@@ -50,7 +50,7 @@ def socket_bytes() -> int:
 
 def sent_counter(
     shaped: bool, local_rank: int, backend: str
-) -> Callable[[Gossip | CodedAllReduce | None], float | None]:
+) -> Callable[[Gossip | QuantizedAllReduce | None], float | None]:
     """How this worker counts what it sent; over the workers of a host the counts add up to the host's.
 
     On a shaped host the shaper counts, for worker 0 of the host. Elsewhere gloo's connections do, on Linux.

@@ -21,7 +21,7 @@ from hf_decentral.bench.settings import MODELS, Settings
 from hf_decentral.bench.variants import Loop, Setup, Variant
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import messages
-from hf_decentral.transport.stopwatch import now
+from hf_decentral.transport.stopwatch import read_clock
 
 COPIES = 5
 """Parameters, gradients, Adam's two moments and a receive buffer, in units of the parameters' bytes."""
@@ -292,10 +292,10 @@ class Trainee:
         """
         for number in range(first, first + warmup):
             self.step(number)
-        began, waited = now(self._world.device), self._waited
+        began, waited = read_clock(self._world.device), self._waited
         for number in range(first + warmup, first + warmup + count):
             self.step(number)
-        seconds = now(self._world.device) - began
+        seconds = read_clock(self._world.device) - began
         return seconds / count, growth(waited, self._waited, count)
 
     def close(self) -> None:

@@ -158,7 +158,7 @@ def table(cases: Sequence[Mapping[str, Any]], title: str) -> Table:
 
 def show(result: Mapping[str, Any]) -> None:
     """Print the table, and below it what was left out and why."""
-    console = files.page()
+    console = files.make_console()
     console.print(table(result["cases"], result["what"]))
     for name, reason in result["left_out"].items():
         console.print(f"left out: {name}\n  {reason}", markup=False, soft_wrap=True)

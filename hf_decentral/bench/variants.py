@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from torch.nn.parallel import DistributedDataParallel
 
     from hf_decentral.engine import Gossip
-    from hf_decentral.engine.all_reduce import CodedAllReduce
+    from hf_decentral.engine.all_reduce import QuantizedAllReduce
 
 DECENT_TOPOLOGIES = {
     "complete": "complete",
@@ -52,7 +52,7 @@ class Loop:
     called: nn.Module  # in the forward pass
     optimizer: Any  # steps after the backward pass; None: the variant steps in the backward pass
     settle: Callable[[], object] = lambda: None  # waits until nothing of it is on the wire
-    handle: Gossip | CodedAllReduce | None = None  # counts bytes and seconds, if the variant is ours
+    handle: Gossip | QuantizedAllReduce | None = None  # counts bytes and seconds, if the variant is ours
     close: Callable[[], object] = lambda: None  # frees its threads and process groups
 
 
@@ -97,13 +97,13 @@ def _coded(code: str, setup: Setup) -> Loop:
     """DDP whose gradients travel in our codes; those of a single host as they are."""
     from torch.nn.parallel import DistributedDataParallel
 
-    from hf_decentral.engine.all_reduce import CodedAllReduce, bucket_mb
+    from hf_decentral.engine.all_reduce import QuantizedAllReduce, suggest_bucket_mb
 
-    wrapped = DistributedDataParallel(setup.model, bucket_cap_mb=bucket_mb(setup.model))
+    wrapped = DistributedDataParallel(setup.model, bucket_cap_mb=suggest_bucket_mb(setup.model))
     hosts = [worker // setup.workers_per_host for worker in range(setup.workers)]
     if len(set(hosts)) == 1:
         return Loop(wrapped, setup.local())
-    handler = CodedAllReduce(code, hosts)
+    handler = QuantizedAllReduce(code, hosts)
     handler.attach(wrapped)
     return Loop(wrapped, setup.local(), handle=handler, close=handler.close)
 

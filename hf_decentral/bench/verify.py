@@ -22,8 +22,8 @@ from hf_decentral.bench.models import World, join
 from hf_decentral.bench.settings import Settings
 from hf_decentral.codecs.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
-from hf_decentral.engine.all_reduce import CodedAllReduce
-from hf_decentral.engine.bucket import local
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
+from hf_decentral.engine.bucket import to_local
 from hf_decentral.transport.background import on_stream
 
 _WIDTH, _STEPS = 256, 8
@@ -37,7 +37,7 @@ def _model(world: World, layers: int = 2) -> nn.Sequential:
 
 
 def _flat(tensors: Iterable[Tensor | None]) -> Tensor:
-    return torch.cat([local(tensor.detach()).flatten() for tensor in tensors if tensor is not None])
+    return torch.cat([to_local(tensor.detach()).flatten() for tensor in tensors if tensor is not None])
 
 
 def _mean_(own: Tensor) -> Tensor:
@@ -78,7 +78,7 @@ def _all_reduce(code: str, world: World, shared_hosts: bool = False, compiled: b
     """Over several steps the residuals make up for all but the last quantization error."""
     model = _model(world)
     wrapped = DistributedDataParallel(model)
-    handler = CodedAllReduce(code, _share_hosts(world) if shared_hosts else None)
+    handler = QuantizedAllReduce(code, _share_hosts(world) if shared_hosts else None)
     handler.attach(wrapped)
     if compiled and not all(world.gather(handler.compile())):
         handler.close()
@@ -108,7 +108,7 @@ def _fsdp(world: World) -> float:
     reference = deepcopy(model).bfloat16()
     for module in (*model, model):
         fully_shard(module, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16))
-    handler = CodedAllReduce("int8", mesh=mesh["dp"])
+    handler = QuantizedAllReduce("int8", mesh=mesh["dp"])
     handler.attach(model)
     for x in torch.randn(_STEPS, 32, _WIDTH, device=world.device, dtype=torch.bfloat16):
         reference(x).float().sin().sum().backward()

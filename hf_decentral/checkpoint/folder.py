@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from hf_decentral.errors import CheckpointError, DecentralizedError, by_worker
+from hf_decentral.errors import CheckpointError, DecentralizedError, format_by_worker
 
 MANIFEST = "decentral.json"
 JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enable_jit_checkpoint
@@ -40,7 +40,7 @@ def other_run(what: str, saved: str, expected: str) -> Unfit:
     return Unfit(f"it comes from another run: {what} was {saved}, here it is {expected}")
 
 
-def agreed(gather: Gather, action: Callable[[], T], refusal: tuple[str, str, str]) -> T:
+def run_on_all_ranks(gather: Gather, action: Callable[[], T], refusal: tuple[str, str, str]) -> T:
     """The result of ``action``, called on every worker; where it fails on one, none goes on. Collective.
 
     Raises:
@@ -57,7 +57,7 @@ def agreed(gather: Gather, action: Callable[[], T], refusal: tuple[str, str, str
     problems = {worker: text for worker, text in enumerate(gather(problem)) if text is not None}
     if problems:
         happened, expected, advice = refusal
-        raise CheckpointError(f"{happened} ({by_worker(problems)})", expected, advice) from cause
+        raise CheckpointError(f"{happened} ({format_by_worker(problems)})", expected, advice) from cause
     return result  # type: ignore[return-value]
 
 
@@ -148,7 +148,7 @@ class Saving:
             "make room on the disk or name another folder, and save again",
         )
         try:
-            agreed(self._gather, action, refusal)
+            run_on_all_ranks(self._gather, action, refusal)
         except DecentralizedError as error:
             # Where a worker was lost, the others may have taken this one for complete.
             if self.keeper and (isinstance(error, CheckpointError) or not self._complete):

@@ -25,7 +25,7 @@ from hf_decentral.checkpoint.signals import DeferredSignals, protect_loader_work
 from hf_decentral.engine import last_round, stopping
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
-from hf_decentral.transport.lost import cause_of
+from hf_decentral.transport.lost import describe_cause
 
 logger = logging.getLogger(__name__)
 _POLL_SECONDS = 0.25
@@ -83,7 +83,7 @@ class Preemption:
             self._thread = threading.Thread(target=self._run, args=(store,), name="preemption", daemon=True)
             self._thread.start()
         Preemption._latest = self
-        stopping.watch(lambda: self._answered or bool(self.signals.received))
+        stopping.set_signal_probe(lambda: self._answered or bool(self.signals.received))
         atexit.register(self.close)
 
     def should_stop(self) -> bool:
@@ -116,8 +116,8 @@ class Preemption:
         rank, number = self._cause or (self._rank, signal.SIGTERM)
         self._ending.set()
         try:
-            last_round.settle(_gather)
-            with stopping.saving():
+            last_round.settle_rounds(_gather)
+            with stopping.final_save():
                 folder = save()
             if self._rank == 0:
                 name, where = signal.Signals(number).name, folder or "the checkpoint"
@@ -136,7 +136,7 @@ class Preemption:
         if self.closed:
             return
         self.closed = True
-        stopping.watch(None)
+        stopping.set_signal_probe(None)
         atexit.unregister(self.close)
         self.signals.close()
         if self._thread is not None:
@@ -165,7 +165,7 @@ class Preemption:
             while not self.closed and not self._decide(store.get(self._key)) and time.monotonic() < deadline:
                 time.sleep(_POLL_SECONDS / 5)
         except RuntimeError as error:  # training itself does not need the store
-            self._problem = f"the launcher's store is gone ({cause_of(error)})"
+            self._problem = f"the launcher's store is gone ({describe_cause(error)})"
         finally:
             self._decided.set()
 

@@ -16,24 +16,24 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from torch import Tensor, nn
 
-from hf_decentral.averaging.rules import is_own
+from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.folder import (
     REPLICAS,
     WORKER,
     Saving,
     Unfit,
-    agreed,
     checksum,
     not_loaded,
     read_manifest,
+    run_on_all_ranks,
 )
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.engine import stopping
-from hf_decentral.engine.bucket import local
+from hf_decentral.engine.bucket import to_local
 from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.sharing import spread
+from hf_decentral.engine.sharing import is_dtensor
 from hf_decentral.errors import CheckpointError
-from hf_decentral.transport.processes import carried_from
+from hf_decentral.transport.processes import get_comm_device
 
 _NOTE = "NO_MODEL_HERE.txt"
 _NOTE_TEXT = """A signal stopped this run. The folder holds each worker's own weights, and not their mean.
@@ -61,9 +61,9 @@ def describe_layout(model: nn.Module) -> State:
             if placement.is_shard()
         ]
         for name, t in tensors.items()
-        if spread(t)
+        if is_dtensor(t)
     }
-    return {"private": [name for name, t in tensors.items() if is_own(t)], "cuts": cuts}
+    return {"private": [name for name, t in tensors.items() if is_worker_local(t)], "cuts": cuts}
 
 
 def list_replicas(saving: Saving, handler: SyncHandler, process: int) -> dict[str, Any]:
@@ -111,9 +111,9 @@ def read_mean(folder: Path, handler: SyncHandler, accelerator: Accelerator) -> l
                 total.add(k, values, layout)
         return sums
 
-    sums = agreed(handler.gather, add_files, not_loaded(folder))
-    with handler.naming():
-        return [total.divide(None if everywhere else carried_from(accelerator.device)) for total in sums]
+    sums = run_on_all_ranks(handler.gather, add_files, not_loaded(folder))
+    with handler.translate_errors():
+        return [total.divide(None if everywhere else get_comm_device(accelerator.device)) for total in sums]
 
 
 def _read(folder: Path, manifest: dict[str, Any], process: int) -> State:
@@ -151,7 +151,7 @@ class _Sum:
     def add(self, process: int, values: State, layout: State) -> None:
         for name, total in self._totals.items():
             if process < self._terms[name][0]:
-                part = local(values[name])
+                part = to_local(values[name])
                 for dim, index, count in layout["cuts"].get(name, ()):
                     size = total.shape[dim]
                     total = total.narrow(dim, min(size, index * -(-size // count)), part.shape[dim])

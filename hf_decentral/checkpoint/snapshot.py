@@ -15,16 +15,16 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
-from hf_decentral.averaging.rules import is_own
+from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.engine import Gossip
-from hf_decentral.engine.bucket import local
+from hf_decentral.engine.bucket import to_local
 from hf_decentral.engine.hooks import STATE_KEY
-from hf_decentral.engine.sharing import spread
+from hf_decentral.engine.sharing import is_dtensor
 
 State = dict[str, Any]
 
 
-def models_of(accelerator: Accelerator) -> list[nn.Module]:
+def get_models(accelerator: Accelerator) -> list[nn.Module]:
     """The prepared models without what prepare() and torch.compile put around them."""
     return [accelerator.unwrap_model(m, keep_torch_compile=False) for m in accelerator._models]
 
@@ -32,7 +32,7 @@ def models_of(accelerator: Accelerator) -> list[nn.Module]:
 def fingerprint(accelerator: Accelerator) -> dict[str, str]:
     """What must be equal for a checkpoint to fit, under names for the message where it does not."""
     facts = {"the number of models": str(len(accelerator._models))}
-    for k, model in enumerate(models_of(accelerator)):
+    for k, model in enumerate(get_models(accelerator)):
         for name, tensor in model.state_dict().items():
             if isinstance(tensor, torch.Tensor):
                 facts[f"{name} of model {k}"] = f"{list(tensor.shape)} of {tensor.dtype}"
@@ -49,7 +49,7 @@ def fingerprint(accelerator: Accelerator) -> dict[str, str]:
 def replica(accelerator: Accelerator) -> State:
     """What differs between gossiping workers, and is the same under All-Reduce."""
     return {
-        "models": [m.state_dict() for m in models_of(accelerator)],
+        "models": [m.state_dict() for m in get_models(accelerator)],
         "optimizers": [o.state_dict() for o in accelerator._optimizers],
     }
 
@@ -59,25 +59,25 @@ def frozen(model: nn.Module, apart: Iterable[torch.Tensor] = ()) -> set[str]:
     without those ``apart`` and a worker's own."""
     own = {id(tensor) for tensor in apart}
     parameters = model.named_parameters(remove_duplicate=False)
-    names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_own(p))]
+    names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_worker_local(p))]
     exact, within = set(names), tuple(f"{name}." for name in names)
     return {name for name in model.state_dict() if name in exact or name.startswith(within)}
 
 
-def whole_state(model: nn.Module, wanted: bool, names: Collection[str] | None = None) -> State:
+def full_state_dict(model: nn.Module, wanted: bool, names: Collection[str] | None = None) -> State:
     """The ``state_dict()`` of a model; of a sharded one with whole tensors on the CPU, or empty where they
     are not ``wanted``. Collective among the processes that share the model. ``names`` choose a part of it."""
     state: State = model.state_dict()
     if names is not None:
         state = {name: item for name, item in state.items() if name in names}
-    if not any(map(spread, state.values())):
+    if not any(map(is_dtensor, state.values())):
         return state
     whole: State = {}
     tied: dict[tuple[int, torch.Size], torch.Tensor] = {}  # by where the part of this process lies
     for name, item in state.items():  # one after the other: a device need not hold all of them at once
-        tensor = item.full_tensor() if spread(item) else item
+        tensor = item.full_tensor() if is_dtensor(item) else item
         if wanted and isinstance(tensor, torch.Tensor):
-            part = local(item)
+            part = to_local(item)
             place = part.data_ptr() or id(item), item.shape
             whole[name] = tied.setdefault(place, tensor.cpu())
         elif wanted:
@@ -85,7 +85,7 @@ def whole_state(model: nn.Module, wanted: bool, names: Collection[str] | None = 
     return whole
 
 
-def own_memory(state: State) -> State:
+def clone_state_dict(state: State) -> State:
     """A copy of the ``state_dict()`` of a model, in which tied tensors still share their memory."""
     return deepcopy(state)
 
@@ -107,7 +107,7 @@ def put_replica(accelerator: Accelerator, handles: list[Gossip], state: State) -
     """Go on with the parameters and moments of a snapshot; weights that it leaves out stay."""
     for handle in handles:
         handle.discard()
-    models = models_of(accelerator)
+    models = get_models(accelerator)
     state = _on_mesh_of(next(chain(*(model.parameters() for model in models)), None), state)
     for model, values in zip(models, state["models"], strict=True):
         _, unexpected = model.load_state_dict(values, strict=False)
@@ -154,7 +154,7 @@ def restart(accelerator: Accelerator, handles: list[Gossip], weights: list[State
     """Go on with given weights and the settings (not the moments) of a snapshot's optimizers."""
     for handle in handles:
         handle.discard()
-    for model, values in zip(models_of(accelerator), weights, strict=True):
+    for model, values in zip(get_models(accelerator), weights, strict=True):
         load_untied(model, values)
     for prepared, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
         optimizer: Optimizer = prepared.optimizer
@@ -170,8 +170,8 @@ def load_untied(model: nn.Module, values: State) -> None:
     own_values = model.state_dict()
     values = {name: _sharded_as(own_values.get(name), value) for name, value in values.items()}
     missing, unexpected = model.load_state_dict(values, strict=False)
-    loaded = {local(own_values[name]).data_ptr() for name in values if name in own_values}
-    lost = [n for n in missing if local(own_values[n]).data_ptr() not in loaded]
+    loaded = {to_local(own_values[name]).data_ptr() for name in values if name in own_values}
+    lost = [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]
     if lost or unexpected:
         raise KeyError(f"missing weights {lost}, unexpected weights {unexpected}")
 
@@ -186,11 +186,11 @@ def load_part(model: nn.Module, values: State) -> None:
 
 def _sharded_as(like: Any, value: torch.Tensor) -> torch.Tensor:
     """A whole tensor, sharded as another one is."""
-    if not spread(like) or spread(value):
+    if not is_dtensor(like) or is_dtensor(value):
         return value
     from torch.distributed.tensor import distribute_tensor  # takes most of a second
 
-    value = value.to(local(like).device)
+    value = value.to(to_local(like).device)
     return distribute_tensor(value, like.device_mesh, like.placements, src_data_rank=None)
 
 

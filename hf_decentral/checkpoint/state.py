@@ -34,7 +34,6 @@ from hf_decentral.checkpoint.folder import (
     WORKER,
     Gather,
     Saving,
-    agreed,
     check,
     delete_oldest,
     is_complete,
@@ -45,11 +44,12 @@ from hf_decentral.checkpoint.folder import (
     numbered,
     other_run,
     read_manifest,
+    run_on_all_ranks,
 )
 from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.engine.gradients import finite
-from hf_decentral.engine.handler import SyncHandler, counted
+from hf_decentral.engine.gradients import all_finite
+from hf_decentral.engine.handler import SyncHandler, describe_workers
 from hf_decentral.errors import CheckpointError
 
 _CUSTOM = "decentral_custom_{}.pkl"
@@ -80,10 +80,10 @@ class Run(Protocol):
     def averaging(self) -> str:
         """Its name."""
 
-    def fits(self, topology: str) -> bool:
+    def accepts_topology(self, topology: str) -> bool:
         """Return whether a checkpoint of that topology may be one of this run."""
 
-    def resume(self, optimizers: Sequence[State], same: bool) -> None:
+    def restore_choice(self, optimizers: Sequence[State], same: bool) -> None:
         """Run before the states of the optimizers are loaded."""
 
 
@@ -150,17 +150,17 @@ def check_files(plugin: Run, folder: Path) -> None:
     check(folder, own, first=plugin.accelerator.is_local_main_process)
 
 
-def about(plugin: Run, folder: Path, gather: Gather) -> dict[str, Any]:
+def build_manifest(plugin: Run, folder: Path, gather: Gather) -> dict[str, Any]:
     """Return what a manifest says of the run; warn of weights that are not finite or drifted. Collective."""
-    models = snapshot.models_of(plugin.accelerator)
-    own = finite([p for model in models for p in model.parameters() if p.requires_grad])
+    models = snapshot.get_models(plugin.accelerator)
+    own = all_finite([p for model in models for p in model.parameters() if p.requires_grad])
     broken = [worker for worker, fine in enumerate(gather(own)) if not fine]
     if broken and plugin.accelerator.is_main_process:
         logger.warning(
             "%s holds weights that are not finite, of workers %s; the last finite checkpoint stays, whatever "
             "the limit is", folder, broken,
         )  # fmt: skip
-    if (drifted := plugin.handler.drifted()) and plugin.accelerator.is_main_process:
+    if (drifted := plugin.handler.find_drifted_processes()) and plugin.accelerator.is_main_process:
         logger.warning(
             "%s: replicas should be equal under All-Reduce, but processes %s differ from the first worker. "
             "Look for what only some workers do: skip a step, change weights, use another learning rate or "
@@ -186,23 +186,23 @@ def restore(plugin: Run, folder: Path, read: Callable[[], State], put: Callable[
     Raises:
         CheckpointError: on every worker. Where one cannot read its part, nothing is changed.
     """
-    state = agreed(plugin.handler.gather, read, not_loaded(folder))
+    state = run_on_all_ranks(plugin.handler.gather, read, not_loaded(folder))
     manifest = read_manifest(folder)
     check_one_save(plugin, folder, manifest.get("token"))
     same = continues_each(plugin, manifest)
-    plugin.resume(state["optimizers"], same)
+    plugin.restore_choice(state["optimizers"], same)
 
     def place() -> None:
         put(state, same)
         plugin.handler.load_state_dict(state.get("owed", ()) if same else ())
 
-    agreed(plugin.handler.gather, place, not_fitting(folder))
+    run_on_all_ranks(plugin.handler.gather, place, not_fitting(folder))
     if not same and plugin.accelerator.is_main_process:
         logger.warning(
             "%s was written by %s and is loaded by %s: every worker starts from %s; %s start anew",
             folder,
-            counted(*_size(manifest)),
-            counted(plugin.handler.config.workers, plugin.accelerator.num_processes),
+            describe_workers(*_size(manifest)),
+            describe_workers(plugin.handler.config.workers, plugin.accelerator.num_processes),
             "the saved moments" if _replicas_fit(plugin, manifest) else "the consensus with new moments",
             "loaders and random numbers" if "loaders" in state else "random numbers",
         )
@@ -268,7 +268,7 @@ def save_state(
         announce_disks(str(target.parent), saving.disks)
     facts = _write_all(plugin, saving, safe_serialization)
     facts["fingerprint"] = snapshot.fingerprint(accelerator)
-    saving.commit(about(plugin, target, plugin.handler.gather) | facts)
+    saving.commit(build_manifest(plugin, target, plugin.handler.gather) | facts)
     if project.automatic_checkpoint_naming and saving.keeper:
         delete_oldest(list(numbered(target.parent, _NUMBERED).values()), project.total_limit)
     project.iteration += 1
@@ -281,7 +281,7 @@ def _write_all(plugin: Run, saving: Saving, safe: bool) -> dict[str, Any]:
     if replicas.must_skip_mean(plugin.handler):
         if accelerator._save_model_state_pre_hook:
             saving.together(lambda: _run_hooks(accelerator, saving.path / _HOOKS, saving.keeper))
-        layouts = [replicas.describe_layout(model) for model in snapshot.models_of(accelerator)]
+        layouts = [replicas.describe_layout(model) for model in snapshot.get_models(accelerator)]
         saving.together(lambda: _write_own(plugin, saving, {"layouts": layouts}))
         return replicas.list_replicas(saving, plugin.handler, accelerator.process_index)
     with ExitStack() as stack:
@@ -295,7 +295,7 @@ def _write_all(plugin: Run, saving: Saving, safe: bool) -> dict[str, Any]:
 
 def _run_hooks(accelerator: Accelerator, folder: Path, keeper: bool) -> list[State]:
     """Run the save hooks; return the weights that they leave to be written."""
-    weights = [snapshot.whole_state(model, keeper) for model in snapshot.models_of(accelerator)]
+    weights = [snapshot.full_state_dict(model, keeper) for model in snapshot.get_models(accelerator)]
     folder.mkdir(exist_ok=True)
     for hook in accelerator._save_model_state_pre_hook.values():
         hook(accelerator._models, weights, str(folder))  # as in Accelerate, it may take weights out
@@ -365,7 +365,7 @@ def load_state(
         folder = _named(input_dir)
     saving = Saving(folder, accelerator.process_index, plugin.handler.gather)
     first = accelerator.is_local_main_process and folder.parent.is_dir()
-    agreed(plugin.handler.gather, lambda: saving.recover() if first else None, not_loaded(folder))
+    run_on_all_ranks(plugin.handler.gather, lambda: saving.recover() if first else None, not_loaded(folder))
     if all(plugin.handler.gather(_is_stock(folder))):
         return _load_stock(plugin, folder, load_model_kwargs)
     mean = None
@@ -386,18 +386,18 @@ def _load_stock(plugin: Run, folder: Path, options: dict[str, Any]) -> None:
     if plugin.accelerator.is_local_main_process:
         logger.warning("The checkpoint holds a single replica; all workers continue from it.")
     load = partial(Accelerator.load_state, plugin.accelerator, str(folder), **options)
-    agreed(plugin.handler.gather, load, not_fitting(folder))
+    run_on_all_ranks(plugin.handler.gather, load, not_fitting(folder))
     plugin.progress.load_state_dict({})
     plugin.handler.load_state_dict(())
     for handle in plugin.handler.handles:
-        handle.unite()  # resets the averaging method's state, which belonged to one worker
+        handle.average_parameters()  # resets the averaging method's state, which belonged to one worker
 
 
 def _read(plugin: Run, folder: Path, mean: list[State] | None) -> State:
     """What this worker needs from the folder, on the CPU."""
     accelerator, manifest = plugin.accelerator, read_manifest(folder)
     check_files(plugin, folder)
-    if not plugin.fits(str(manifest.get("topology"))):
+    if not plugin.accepts_topology(str(manifest.get("topology"))):
         raise other_run("the topology", repr(manifest.get("topology")), repr(plugin.topology))
     saved, expected = manifest.get("fingerprint", {}), snapshot.fingerprint(accelerator)
     for what in (*expected, *saved):

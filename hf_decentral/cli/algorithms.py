@@ -27,7 +27,7 @@ class Algorithms:
         content: dict[str, dict[str, Any]] = {}
         for name, row in sorted(TABLE.items()):
             rounds = row.topology.format(topology="TOPOLOGY", period=row.period)
-            delay = row.how("")["delay"]
+            delay = row.to_arguments("")["delay"]
             order = "async" if row.alone else f"{row.order}, delay={delay}" if delay else row.order
             table.add_row(name, row.summary, row.optimizer, order, row.averaging, rounds, row.source)
             content[name] = {part: getattr(row, part) for part in _PARTS} | {

@@ -10,7 +10,7 @@ from hf_decentral.cli.reproduce import VARIANTS_HELP, Reproduce
 from hf_decentral.experiments.catalog import TASKS, find
 from hf_decentral.experiments.results import steps_done
 from hf_decentral.experiments.runner import Runner
-from hf_decentral.files import page
+from hf_decentral.files import make_console
 
 __all__ = ["Demo", "find", "steps_done"]
 
@@ -41,5 +41,5 @@ class Demo:
         default = {"seconds": SECONDS} if self.steps is None and self.seconds is None else {}
         experiment = Reproduce("gpt2", **vars(self) | default).experiment()
         Runner(
-            experiment, page(), self.output_dir / "demo.png", self.json, reuse=False, with_paper=False
+            experiment, make_console(), self.output_dir / "demo.png", self.json, reuse=False, with_paper=False
         ).run()

@@ -22,7 +22,7 @@ from hf_decentral.cli.values import (
     values,
 )
 from hf_decentral.codecs.formats import GRADIENT_ONLY
-from hf_decentral.errors import SettingsError, lacking
+from hf_decentral.errors import SettingsError, missing_flag
 from hf_decentral.timing import units
 from hf_decentral.timing.units import DTYPES, MODELS, format_number
 
@@ -111,7 +111,7 @@ class Plan:
         # Before anything is shown, so that what cannot be written or drawn is refused first.
         launch = None if self.write is None else launch_file(measured, planned.recommendation)
         points = [] if self.png is None else scaling(measured, topologies, averagings)
-        page = files.page()
+        page = files.make_console()
         say = partial(page.print, markup=False, soft_wrap=True)
         say(wrapped([f"recommended: {planned.recommendation.why}", "", title(measured), ""]))
         page.print(table(planned, self.global_batch is not None), width=WIDTH)
@@ -211,7 +211,7 @@ class Plan:
             )
         if self.model is None and self.params is None:
             if self.dtype is not None:
-                raise lacking("--model or --params", "for --dtype to count the bytes of")
+                raise missing_flag("--model or --params", "for --dtype to count the bytes of")
             return None
         from hf_decentral.timing.assumed import parameters
 

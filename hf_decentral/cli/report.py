@@ -11,7 +11,7 @@ from hf_decentral.experiments.plots import plot
 from hf_decentral.experiments.report import load
 from hf_decentral.experiments.results import Finished, read_run
 from hf_decentral.experiments.tables import table
-from hf_decentral.files import page, write_json
+from hf_decentral.files import make_console, write_json
 
 # Copies of the released scripts import these from here.
 __all__ = ["Finished", "Report", "compare", "plot", "read_run", "table", "time_to_loss", "verdict"]
@@ -28,7 +28,7 @@ class Report:
     def run(self) -> None:
         """Read the runs and show them side by side."""
         comparison = load(self.folders)
-        comparison.show(page())
+        comparison.show(make_console())
         write_json(self.json, comparison.as_dict())
         if self.png is not None:
             comparison.plot(self.png)

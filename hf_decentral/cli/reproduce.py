@@ -14,7 +14,7 @@ from hf_decentral.errors import out_of_range
 from hf_decentral.experiments import catalog
 from hf_decentral.experiments.experiment import Experiment, data_flags, parse_flags, steps_flags
 from hf_decentral.experiments.runner import Runner
-from hf_decentral.files import page
+from hf_decentral.files import make_console
 
 VARIANTS_HELP = (
     "What to compare, by commas, the baseline first: TOPOLOGY or TOPOLOGY+AVERAGING, such as aer+int8, or "
@@ -58,7 +58,7 @@ class Reproduce:
         """Train what is unfinished, and report."""
         experiment = self.experiment()
         png, json = experiment.output_dir / "report.png", self.json or experiment.output_dir / "report.json"
-        runner = Runner(experiment, page(), png, json, overwrite=self.overwrite)
+        runner = Runner(experiment, make_console(), png, json, overwrite=self.overwrite)
         if self.dry_run:
             runner.dry_run()
         else:

@@ -69,7 +69,7 @@ def combinations(settings: Simulation) -> list[Combination]:
         algorithm = algorithms.build(name)
         # Where no period can be set, the run itself is refused.
         rounds = replace(algorithm, period=settings.period or algorithm.period).rounds(topology)
-        own = topology if algorithm.chooses else rounds
+        own = topology if algorithm.takes_any_topology else rounds
         planned[Combination(name, own, workers, skew, settings.lr_of(name), seed)] = None
     return list(planned)
 
@@ -103,14 +103,14 @@ class Store:
         """The run that depends on this; None where none was kept, or where its file is damaged."""
         try:
             content = json.loads(self._path(about).read_text(encoding="utf-8"))
-            run = content["run"] if content["about"] == files.plain(about) else None
+            run = content["run"] if content["about"] == files.to_jsonable(about) else None
         except (OSError, ValueError, KeyError, TypeError):
             return None
         return run if isinstance(run, dict) else None
 
     def write(self, about: dict[str, Any], run: Mapping[str, Any]) -> dict[str, Any]:
         """Keep a finished run, whole or not at all, and give it as :meth:`read` does. Its checkpoint goes."""
-        content: dict[str, Any] = files.plain({"about": about, "run": run})
+        content: dict[str, Any] = files.to_jsonable({"about": about, "run": run})
         files.write_json(self._path(about), content)
         self.forget(about)
         return dict(content["run"])

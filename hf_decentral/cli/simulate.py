@@ -59,7 +59,9 @@ class Simulate(Simulation):
             raise
         if self.json is not None:
             settings = {k: v for k, v in asdict(self).items() if k not in ("output_dir", "json", "resume")}
-            files.write_json(self.json, files.plain({"runs": runs, "refused": refused, "settings": settings}))
+            files.write_json(
+                self.json, files.to_jsonable({"runs": runs, "refused": refused, "settings": settings})
+            )
         self._show(runs, refused)
         if not runs:
             raise LaunchError(
@@ -71,7 +73,7 @@ class Simulate(Simulation):
     def _show(self, runs: list[dict[str, Any]], refused: list[dict[str, Any]]) -> None:
         from hf_decentral.cli import curves
 
-        page, seeds = files.page(), self.seed_numbers
+        page, seeds = files.make_console(), self.seed_numbers
         if runs:
             over = (
                 f"mean of {len(seeds)} seeds ± standard deviation" if len(seeds) > 1 else f"seed {seeds[0]}"

@@ -155,7 +155,7 @@ class Simulation:
     def without_effect(self) -> list[str]:
         """A sentence for each flag that some or all of the runs do not look at."""
         sentences = []
-        own = [name for name in self.algorithm_names if not algorithms.build(name).chooses]
+        own = [name for name in self.algorithm_names if not algorithms.build(name).takes_any_topology]
         if own and self.topology != Simulation.topology:
             sentences.append(
                 f"--topology has no effect on {', '.join(own)}: the rounds are part of the algorithm"

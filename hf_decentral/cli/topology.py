@@ -21,17 +21,18 @@ from hf_decentral import pictures
 from hf_decentral.cli.app import add, argument, console, errors, flag
 from hf_decentral.cli.topology_files import read
 from hf_decentral.cli.values import blind, check_topologies, hosts_of, whole_numbers
-from hf_decentral.errors import (
-    SettingsError,
-    TopologyError,
-    expectation,
-    out_of_range,
-)
+from hf_decentral.errors import SettingsError, TopologyError, get_expectation, out_of_range
 from hf_decentral.files import write_json
 from hf_decentral.topology import TABLE, Round, Spectrum, Topology, build, names, spectrum
-from hf_decentral.topology.base import hosts_members
-from hf_decentral.topology.shards import sharded
-from hf_decentral.topology.spectrum import MOST_ROUNDS, left_of_a_round, mean_sent, sent, speed
+from hf_decentral.topology.base import group_by_host
+from hf_decentral.topology.shards import find_sharded_rounds
+from hf_decentral.topology.spectrum import (
+    MOST_ROUNDS,
+    count_mean_sent,
+    count_sent,
+    measure_contraction,
+    measure_mixing,
+)
 
 _MOST_PANELS = 12
 _ALL_EDGES = 16  # members up to which a group is drawn with the line of every pair
@@ -118,7 +119,7 @@ class Show:
     def _placed(self, name: str, workers: int) -> str:
         """Which workers share a host, and whether that matters."""
         hosts = hosts_of(self.hosts, workers)
-        groups = hosts_members(workers, hosts)
+        groups = group_by_host(workers, hosts)
         shown = ", ".join("{" + ",".join(map(str, group)) + "}" for group in groups[:_FIRST])
         more = ", ..." if len(groups) > _FIRST else ""
         return f"hosts: {shown}{more}" + (
@@ -283,11 +284,11 @@ def facts(topology: Topology, numbers: Spectrum | None) -> dict[str, object]:
         "rounds": [
             {"rows": round.rows} if round.groups is None else {"groups": round.groups} for round in rounds
         ],
-        "sent_multiple": mean_sent(topology, rounds),
+        "sent_multiple": count_mean_sent(topology, rounds),
         "exact_after": period and period.exact,
         "second_eigenvalue": period and period.second_eigenvalue,
         "spectral_gap": period and 1 - period.second_eigenvalue,
-        "expected_contraction": left_of_a_round(topology) if topology.repeated() is None else None,
+        "expected_contraction": measure_contraction(topology) if topology.repeated() is None else None,
         "contraction": period and period.contraction,
         "largest_stable_step": numbers and numbers.largest_stable_step,
     }
@@ -298,8 +299,10 @@ def _rounds(topology: Topology) -> Table:
     table = Table(
         "round", "who averages", "sent by a worker", title=f"{topology.name}, {topology.workers} workers"
     )
-    shards = sharded(topology)
-    rows = [(text(round), mean(sent(round, shards=shards.get(round.key)))) for round in _shown(topology)]
+    shards = find_sharded_rounds(topology)
+    rows = [
+        (text(round), mean(count_sent(round, shards=shards.get(round.key)))) for round in _shown(topology)
+    ]
     for (words, multiple), equal in itertools.groupby(range(len(rows)), rows.__getitem__):
         first, *others = equal
         table.add_row(f"{first}-{others[-1]}" if others else f"{first}", words, f"{multiple:.3g} P")
@@ -318,14 +321,14 @@ def sentences(topology: Topology, numbers: Spectrum | None) -> list[str]:
         if repeats
         else "none, every step has new random rounds"
     )
-    multiple, words = mean_sent(topology, topology.rounds()), " ".join(map(text, shown))
+    multiple, words = count_mean_sent(topology, topology.rounds()), " ".join(map(text, shown))
     lines = [
         *(meaning for sign, meaning in _SIGNS.items() if sign in words),
         f"period: {_steps(topology.period) if topology.period else period}",
         f"sent by a worker: {multiple:.3g} P a step (P: the size of the parameters)",
     ]
     if not repeats:
-        left = left_of_a_round(topology)
+        left = measure_contraction(topology)
         lines.append(f"mixing: a step leaves {left:.4g} of the squared consensus distance, on average")
     if numbers is None:
         return [*lines, f"mixing: computed for up to {_MOST_WORKERS} workers only"]
@@ -353,9 +356,9 @@ def measure(topology: str, workers: int) -> dict[str, Any]:
     """One cell of the table of speeds, as plain keys; ``reason`` says why there are no rounds."""
     cell = {"topology": topology, "workers": workers}
     try:
-        result = speed(build(topology, workers), FACTOR)
+        result = measure_mixing(build(topology, workers), FACTOR)
     except (SettingsError, TopologyError) as error:
-        return {**cell, "rounds": None, "exact_after": None, "how": None, "reason": expectation(error)}
+        return {**cell, "rounds": None, "exact_after": None, "how": None, "reason": get_expectation(error)}
     return {
         **cell,
         **asdict(result),

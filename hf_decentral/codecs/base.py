@@ -101,12 +101,12 @@ FEW_BYTES = 4096
 """Of parameters. Below, a message may be the longer one only because it is filled up."""
 
 
-def aligned(size: int) -> int:
+def align_bytes(size: int) -> int:
     """The next multiple of :data:`ALIGN_BYTES`."""
     return -(-size // ALIGN_BYTES) * ALIGN_BYTES
 
 
-def chunks(x: Tensor) -> Iterator[slice]:
+def split_for_cache(x: Tensor) -> Iterator[slice]:
     """Spans of a vector that fit a processor's cache; an accelerator takes the vector as a whole."""
     step = CHUNK if x.device.type == "cpu" else max(1, x.numel())
     for begin in range(0, x.numel(), step):

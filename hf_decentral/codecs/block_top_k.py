@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from hf_decentral.codecs.base import Codec, Span, aligned
+from hf_decentral.codecs.base import Codec, Span, align_bytes
 from hf_decentral.codecs.sparse import sent_count
 
 SIDE = 64
@@ -54,7 +54,7 @@ class BlockTopK(Codec):
 
     def size(self, numel: int) -> int:
         """Return the bytes of values, indices and scales."""
-        return aligned(sum(batch.nbytes for batch in self._batches))
+        return align_bytes(sum(batch.nbytes for batch in self._batches))
 
     def contraction(self, numel: int) -> float:
         """Return the worst case, in which one number holds nearly all of a block's norm."""

@@ -8,7 +8,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, add_unfused_, aligned, chunks
+from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, split_for_cache
 
 BLOCK = 128  # numbers that share a scale: a quarter of a bit each
 _SMALLEST = 1e-37  # a block of zeros must not divide by zero
@@ -28,7 +28,7 @@ class Blockwise(Codec):
     def size(self, numel: int) -> int:
         """See :meth:`Codec.size`."""
         blocks = -(-numel // BLOCK)
-        return aligned(blocks * (4 + BLOCK * self._bits // 8))
+        return align_bytes(blocks * (4 + BLOCK * self._bits // 8))
 
     def contraction(self, numel: int) -> float:
         """Each number of a block is off by at most half a step, and the largest by nothing."""
@@ -46,7 +46,7 @@ class Blockwise(Codec):
 
     def _encoded(self, x: Tensor, code: Tensor, tick: int) -> Iterator[tuple[slice, Tensor, Tensor]]:
         """Encode; of each chunk this gives the place, the rounded numbers ``[blocks, BLOCK]`` and scales."""
-        for span in chunks(x):
+        for span in split_for_cache(x):
             scales, words = self._parts(code, x.numel(), span)
             room = self._room("x", scales.numel() * BLOCK, x, torch.float32)
             room[: span.stop - span.start].copy_(x[span])
@@ -70,7 +70,7 @@ class Blockwise(Codec):
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
         """See :meth:`Codec.add_`."""
-        for span in chunks(out):
+        for span in split_for_cache(out):
             scales, words = self._parts(code, out.numel(), span)
             blocks = self._room("out", len(scales) * BLOCK, out, out.dtype).view(-1, BLOCK)
             if self._bits == 8:

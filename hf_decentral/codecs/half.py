@@ -7,7 +7,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, add_unfused_, aligned, chunks
+from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, split_for_cache
 
 
 class Half(Codec):
@@ -24,7 +24,7 @@ class Half(Codec):
 
     def size(self, numel: int) -> int:
         """See :meth:`Codec.size`."""
-        return aligned(2 * numel)
+        return align_bytes(2 * numel)
 
     def contraction(self, numel: int) -> float:
         """Rounding to nearest, relative to each number (as long as it is in the range of the dtype)."""
@@ -33,14 +33,14 @@ class Half(Codec):
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
         """See :meth:`Codec.encode`."""
         half = code[: 2 * x.numel()].view(self._dtype)
-        for span in chunks(x):
+        for span in split_for_cache(x):
             room = self._room("x", span.stop - span.start, x, x.dtype).copy_(x[span])
             half[span].copy_(self._cleaned(room).clamp_(-self._largest, self._largest))
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
         """See :meth:`Codec.add_`."""
         half = code[: 2 * out.numel()].view(self._dtype)
-        for span in chunks(out):
+        for span in split_for_cache(out):
             room = self._room("out", span.stop - span.start, out, out.dtype)
             add_unfused_(out[span], room.copy_(half[span]), weight)
         return out

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, Span, aligned, finite_
+from hf_decentral.codecs.base import Codec, Span, align_bytes, finite_
 from hf_decentral.errors import out_of_range
 
 
@@ -32,14 +32,14 @@ class LowRank(Codec):
 
     def size(self, numel: int) -> int:
         """Four bytes for each number of the thin matrices."""
-        return aligned(4 * sum(min(self._rank * (m + n), m * n) for _, m, n in self._matrices(numel)))
+        return align_bytes(4 * sum(min(self._rank * (m + n), m * n) for _, m, n in self._matrices(numel)))
 
     def contraction(self, numel: int) -> float:
         """A projection loses nothing more than the matrix; a random direction holds its share in the mean."""
         shares = [
             self._rank / min(rows, columns)
             for _, rows, columns in self._matrices(numel)
-            if shorter(self._rank, rows, columns)
+            if is_worth_factorizing(self._rank, rows, columns)
         ]
         return min(shares, default=1.0)
 
@@ -70,7 +70,7 @@ class LowRank(Codec):
 
     def _matrices(self, numel: int) -> list[tuple[int, int, int]]:
         whole: tuple[Span, ...] = ((0, (numel,)),)
-        return matrices(self._layout or whole)
+        return list_matrices(self._layout or whole)
 
     def _parts(self, x: Tensor, code: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor | None]]:
         """Each matrix with its two thin ones in the message; or with its whole self, and None."""
@@ -80,7 +80,7 @@ class LowRank(Codec):
             length = min(self._rank * (rows + columns), rows * columns)
             part = words[at : at + length]
             at += length
-            if shorter(self._rank, rows, columns):
+            if is_worth_factorizing(self._rank, rows, columns):
                 cut = self._rank * rows
                 yield matrix, part[:cut].view(rows, self._rank), part[cut:].view(columns, self._rank)
             else:
@@ -93,7 +93,7 @@ def check_rank(rank: int) -> None:
         raise out_of_range("rank", rank, "1 or more", "4 is common")
 
 
-def matrices(layout: Sequence[Span]) -> list[tuple[int, int, int]]:
+def list_matrices(layout: Sequence[Span]) -> list[tuple[int, int, int]]:
     """Offset, rows and columns of everything in a bucket; a vector is one row."""
     return [
         (offset, shape[0], math.prod(shape[1:])) if len(shape) > 1 else (offset, 1, math.prod(shape))
@@ -102,6 +102,6 @@ def matrices(layout: Sequence[Span]) -> list[tuple[int, int, int]]:
     ]
 
 
-def shorter(rank: int, rows: int, columns: int) -> bool:
+def is_worth_factorizing(rank: int, rows: int, columns: int) -> bool:
     """Whether two thin matrices have fewer numbers than the one that they stand for."""
     return rank * (rows + columns) < rows * columns

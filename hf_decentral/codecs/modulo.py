@@ -8,7 +8,7 @@ from copy import copy
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, aligned, chunks
+from hf_decentral.codecs.base import Codec, align_bytes, split_for_cache
 
 BLOCK = 128  # numbers whose digits are packed together
 
@@ -49,7 +49,7 @@ class Modulo(Codec):
 
     def size(self, numel: int) -> int:
         """See :meth:`Codec.size`."""
-        return aligned(-(-numel // BLOCK) * BLOCK * self._bits // 8)
+        return align_bytes(-(-numel // BLOCK) * BLOCK * self._bits // 8)
 
     def contraction(self, numel: int) -> float:
         """None: small numbers have the same error as large ones."""
@@ -58,7 +58,7 @@ class Modulo(Codec):
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
         """See :meth:`Codec.encode`."""
         offset = random.Random(tick).random()
-        for span in chunks(x):
+        for span in split_for_cache(x):
             words = self._words(code, span)
             digits = self._room("digits", len(words) * 8 // self._bits, x, torch.uint8)
             room = self._room("x", span.stop - span.start, x, x.dtype).copy_(x[span])
@@ -88,7 +88,7 @@ class Modulo(Codec):
         if own is None or code.data_ptr() == own.data_ptr():
             return out
         widest = self.widest[self._row]
-        for span in chunks(out):
+        for span in split_for_cache(out):
             theirs, mine = (self._digits(word, span, out, name) for word, name in ((code, "a"), (own, "b")))
             room = self._room("theirs", len(theirs), out, out.dtype).copy_(theirs)
             turns = self._room("turns", len(theirs), out, out.dtype).copy_(mine)

@@ -8,7 +8,7 @@ import random
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, aligned, finite_
+from hf_decentral.codecs.base import Codec, align_bytes, finite_
 from hf_decentral.errors import out_of_range
 
 
@@ -32,7 +32,7 @@ class TopK(_Few):
 
     def size(self, numel: int) -> int:
         """Four bytes for a place and four for a number."""
-        return aligned(8 * sent_count(self._fraction, numel))
+        return align_bytes(8 * sent_count(self._fraction, numel))
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
         """See :meth:`Codec.encode`."""
@@ -61,7 +61,7 @@ class RandomK(_Few):
 
     def size(self, numel: int) -> int:
         """Eight bytes for the place and four for a number."""
-        return aligned(8 + 4 * sent_count(self._fraction, numel)) if numel else 0
+        return align_bytes(8 + 4 * sent_count(self._fraction, numel)) if numel else 0
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
         """See :meth:`Codec.encode`."""

@@ -46,7 +46,7 @@ class Rows(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Piece:
+class Chunk:
     """Gradients that are sent together.
 
     Attributes:
@@ -121,18 +121,18 @@ def _runs(length: int, side: int) -> Iterator[_Run]:
         yield _Run(slice(full, None), rest, slice(full * side, None))
 
 
-def piece_size(numbers: int, on_cpu: bool = False) -> int:
+def choose_chunk_size(numbers: int, on_cpu: bool = False) -> int:
     """Return about how many gradients are sent together, for a model with so many."""
     return min(max(_SMALLEST_PIECE, numbers // _PIECES), _LARGEST_ON_CPU if on_cpu else _LARGEST_PIECE)
 
 
-def cut(shapes: Shapes, size: int, workers: int, bits: int | None) -> list[Piece]:
+def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None) -> list[Chunk]:
     """Return pieces of about ``size`` numbers, with the tile shapes that send the fewest bytes.
 
     Args:
         shapes: the gradients. A tensor with more than two axes is a matrix with its last axis as columns,
             or, where that is short as in a convolution, with its first axis as rows.
-        size: see :func:`piece_size`.
+        size: see :func:`choose_chunk_size`.
         workers: among how many the tiles of a piece are divided.
         bits: of a quantized number; None: nothing is quantized. Thin matrices take at least 4.
     """
@@ -157,7 +157,7 @@ def cut(shapes: Shapes, size: int, workers: int, bits: int | None) -> list[Piece
 def bits_per_number(shapes: Shapes, workers: int, bits: int, on_cpu: bool = False) -> float:
     """Return the bits that a gradient takes on the wire, with factors, scales, padding and vectors."""
     numbers = sum(map(math.prod, shapes.values()))
-    pieces = cut(shapes, piece_size(numbers, on_cpu), workers, bits)
+    pieces = split_into_chunks(shapes, choose_chunk_size(numbers, on_cpu), workers, bits)
     return sum(piece.message_bits for piece in pieces) / numbers
 
 
@@ -179,10 +179,10 @@ def _grouped(matrices: Sequence[Rows], size: int) -> Iterator[tuple[Rows, ...]]:
 
 
 @lru_cache(maxsize=1024)
-def _tiled(parts: tuple[Rows, ...], workers: int, bits: int | None) -> Piece:
+def _tiled(parts: tuple[Rows, ...], workers: int, bits: int | None) -> Chunk:
     numbers = sum(part.height * part.width for part in parts)
     if bits is None:
-        return Piece(parts, (_ceil(numbers, workers) * workers, 1, 1), None)
+        return Chunk(parts, (_ceil(numbers, workers) * workers, 1, 1), None)
     plain = _smallest(parts, workers, max(bits, 4), rank=0)
     if bits >= 4:
         return plain
@@ -193,13 +193,13 @@ def _tiled(parts: tuple[Rows, ...], workers: int, bits: int | None) -> Piece:
     return next((higher for higher in ranked if higher.message_bits <= (bits + _OVERHEAD) * numbers), piece)
 
 
-def _smallest(parts: tuple[Rows, ...], workers: int, bits: int, rank: int) -> Piece:
+def _smallest(parts: tuple[Rows, ...], workers: int, bits: int, rank: int) -> Chunk:
     """Return the piece with the tile shape that sends the fewest bytes."""
     matrices = Counter((part.height, part.width) for part in parts)
 
-    def piece(height: int, width: int) -> Piece:
+    def piece(height: int, width: int) -> Chunk:
         tiles = sum(times * _ceil(m, height) * _ceil(n, width) for (m, n), times in matrices.items())
-        return Piece(parts, (_ceil(tiles, workers) * workers, height, width), bits, rank)
+        return Chunk(parts, (_ceil(tiles, workers) * workers, height, width), bits, rank)
 
     # Sides are multiples of a unit, so that a message is whole bf16 numbers.
     unit, largest = (4, _LARGEST_FACTORIZED) if rank else (2, _LARGEST_TILE)

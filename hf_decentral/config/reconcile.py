@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hf_decentral.averaging.rules import split
+from hf_decentral.averaging.rules import parse_rules
 from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, check_for_all_reduce, check_for_gossip
 from hf_decentral.config.settings import Settings, import_algorithms
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, Strategy, is_auto
@@ -56,7 +56,7 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
         )
     rounds = algorithm.rounds(Settings.topology if base == ALLREDUCE else base)
     inner = rounds.removeprefix("every(").partition(", ")[2].removesuffix(")")  # of every(16, complete)
-    if asked and not algorithm.chooses and base not in (rounds, inner):
+    if asked and not algorithm.takes_any_topology and base not in (rounds, inner):
         raise SettingsError(
             f"algorithm={name!r} was given with topology={base!r}",
             f"expected its own rounds, {rounds!r}",
@@ -67,7 +67,7 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
     values["topology"] = rounds
     if not asked and (rounds != base or sources["topology"] == "default"):
         sources["topology"] = f"algorithm {name}"
-    how = algorithm.how(base)
+    how = algorithm.to_arguments(base)
     values["averaging"] = how["averaging"]  # with diloco, int4 is short for diloco(int4)
     for setting in ("order", "averaging", "delay"):
         if ranks[setting] > own:
@@ -95,7 +95,7 @@ def _reconcile_auto(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
                 "give topology='auto', or leave write_cluster out",
             )
         values["cluster"] = None  # the run measures it again
-    if is_auto(values["topology"]) and split(values["averaging"])[1]:
+    if is_auto(values["topology"]) and parse_rules(values["averaging"])[1]:
         raise SettingsError(
             f"averaging={values['averaging']!r} was given with topology={values['topology']!r}",
             "what 'auto' predicts holds where all parameters are averaged in one way",

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from hf_decentral import averaging, topology
-from hf_decentral.averaging.rules import split
+from hf_decentral.averaging.rules import parse_rules
 from hf_decentral.codecs.formats import GRADIENT_ONLY, check_for_gossip
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, split_switch
 from hf_decentral.errors import out_of_range, unknown_name
@@ -67,7 +67,7 @@ def parse_topology(name: str, value: Any) -> str:
 
 def parse_averaging(name: str, value: Any) -> str:
     """Return a method and its rules. The names of parameters in the rules keep their case."""
-    method, rules = split(str(value))
+    method, rules = parse_rules(str(value))
     if method in GRADIENT_ONLY and not rules:
         return method
     for each in (method, *(rule.averaging for rule in rules)):

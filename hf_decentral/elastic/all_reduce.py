@@ -183,10 +183,10 @@ class ElasticAllReduce(ElasticHandler):
                 "call accelerator.backward(loss) instead of loss.backward(), the last time outside no_sync()",
             )
 
-    def drifted(self) -> list[int]:
+    def find_drifted_processes(self) -> list[int]:
         """Compare this host's processes now, and all hosts in the next step, since each host saves alone."""
         self.request_replica_check()
-        return super().drifted()
+        return super().find_drifted_processes()
 
     def request_replica_check(self) -> None:
         """Make all hosts compare their weights in the next step."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from torch import Tensor, nn
 
-from hf_decentral.averaging.rules import is_own
+from hf_decentral.averaging.rules import is_worker_local
 
 
 class Buffers:
@@ -20,7 +20,7 @@ class Buffers:
             if getattr(model, "broadcast_buffers", True) is not False
             for module in model.modules()
             for name, buffer in module.named_buffers(recurse=False)
-            if name not in module._non_persistent_buffers_set and not is_own(buffer)
+            if name not in module._non_persistent_buffers_set and not is_worker_local(buffer)
         ]
 
     def tensors(self) -> list[Tensor]:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral import topology
-from hf_decentral.codecs.tiles import piece_size
+from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.elastic.buffers import Buffers
 from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, mean_steps, plain_piece_size
 from hf_decentral.elastic.handler import ElasticHandler
@@ -154,7 +154,7 @@ class ElasticGossip(ElasticHandler):
 def _exchange(group: Group, round: Round, own: Tensor, staging: Staging) -> Tensor:
     """Return ``sum_j w_ij (x_j - x_i)``. Differences keep the mean of all hosts, also in bf16."""
     with staging.on_side_stream():
-        sent, size = staging.to_cpu(own), piece_size(len(own))
+        sent, size = staging.to_cpu(own), choose_chunk_size(len(own))
         received = {peer: staging.empty(len(own), dtype=own.dtype) for peer in round.senders(group.rank)}
     inbox = [(peer, piece) for peer, theirs in received.items() for piece in torch.split(theirs, size)]
     outbox = [(peer, piece) for peer in round.receivers(group.rank) for piece in torch.split(sent, size)]

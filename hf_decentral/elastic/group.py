@@ -16,13 +16,13 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
-from hf_decentral.codecs.tiles import piece_size
+from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.elastic.staging import Staging
 from hf_decentral.errors import LaunchError
 from hf_decentral.network import join_address, source_address, split_address
 from hf_decentral.transport.background import Background
 from hf_decentral.transport.collectives import Exchange, Hop, Steps
-from hf_decentral.transport.lost import cause_of
+from hf_decentral.transport.lost import describe_cause
 
 Job = Callable[..., Any]
 """Waits for background work and returns its result, like ``Future.result``."""
@@ -71,7 +71,7 @@ def _on_the_wire() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        raise GroupBroken(cause_of(error)) from None
+        raise GroupBroken(describe_cause(error)) from None
 
 
 def _begin(lane: Background, work: Callable[[], Any]) -> Job:
@@ -249,7 +249,7 @@ class Group:
 
 def plain_piece_size(values: Tensor, hosts: int) -> int:
     """Return a length of pieces that need no padding."""
-    return piece_size(len(values), values.is_cpu) // hosts * hosts
+    return choose_chunk_size(len(values), values.is_cpu) // hosts * hosts
 
 
 def mean_steps(values: Tensor, hosts: int, wire: torch.dtype) -> Steps:

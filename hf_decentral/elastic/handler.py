@@ -16,14 +16,14 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.averaging.rules import is_own
+from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import Tag, mean_steps
 from hf_decentral.elastic.host import Host
 from hf_decentral.elastic.membership import EndedEarly, Membership
 from hf_decentral.elastic.state import TrainingState
-from hf_decentral.engine.gradients import params_of
+from hf_decentral.engine.gradients import get_params
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, loop_without_steps
 from hf_decentral.engine.tally import Counters, Faults
 from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
@@ -127,7 +127,7 @@ class ElasticHandler(SyncHandler):
         return state
 
     def _trained(self) -> set[int]:
-        return {id(p) for optimizer in self.optimizers for p in params_of(optimizer) if p.requires_grad}
+        return {id(p) for optimizer in self.optimizers for p in get_params(optimizer) if p.requires_grad}
 
     def _install(self) -> None:
         """Add the hooks of a subclass to ``_hooks``."""
@@ -253,7 +253,7 @@ def _check_parameters(model: nn.Module, params: Mapping[str, Tensor], trained: i
             "with a lighthouse, models and optimizers are prepared before the loop",
             "call accelerator.prepare(model, optimizer) first",
         )
-    if ignored := [name for name, p in params.items() if is_own(p)]:
+    if ignored := [name for name, p in params.items() if is_worker_local(p)]:
         raise ParameterError(
             f"{ignored[0].partition('.')[2]!r} is trained, and listed in _ddp_params_and_buffers_to_ignore",
             "with a lighthouse all hosts train the same parameters, so that one can replace another",

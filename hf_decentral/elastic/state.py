@@ -14,10 +14,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.averaging.rules import is_own
+from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.elastic.chunks import hash_tensors
 from hf_decentral.elastic.configs import describe_configs, digest
-from hf_decentral.engine.gradients import params_of
+from hf_decentral.engine.gradients import get_params
 from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
 from hf_decentral.transport import messages
 
@@ -71,7 +71,7 @@ class TrainingState:
         persistent = self._model.state_dict().keys()
         buffers = {name: buffer for name, buffer in self._model.named_buffers() if name in persistent}
         weights = dict(self._model.named_parameters()) | buffers | self._unsaved
-        return {name: tensor for name, tensor in weights.items() if not is_own(tensor)}
+        return {name: tensor for name, tensor in weights.items() if not is_worker_local(tensor)}
 
     def describe(self) -> dict[str, str]:
         """Return what must be equal on hosts that share this state."""
@@ -207,7 +207,7 @@ def _allocate(state: Any, tensors: list[Tensor], held: Any) -> Any:
 
     if not isinstance(held, Optimizer):
         return allocate(state, None)
-    params = params_of(held)
+    params = get_params(held)
     return {
         key: {k: allocate(moments, params[k]) for k, moments in part.items()}
         if key == "state"
@@ -218,7 +218,7 @@ def _allocate(state: Any, tensors: list[Tensor], held: Any) -> Any:
 
 def _check_moments(optimizer: Optimizer, state: dict[str, Any]) -> None:
     """Torch checks only the number of parameters. Factored and quantized moments have shapes of their own."""
-    params = params_of(optimizer)
+    params = get_params(optimizer)
     for index, moments in state["state"].items():
         for name in ("exp_avg", "exp_avg_sq", "momentum_buffer"):
             if moments.get(name) is not None and moments[name].shape != params[index].shape:
@@ -232,7 +232,7 @@ def _loads_like_torch(held: Any) -> bool:
 
 def _load_optimizer(optimizer: Optimizer, state: dict[str, Any]) -> None:
     """Undo torch's cast of the state to its parameter's dtype: the other hosts keep float32 beside bf16."""
-    params, given = params_of(optimizer), {index: dict(moments) for index, moments in state["state"].items()}
+    params, given = get_params(optimizer), {index: dict(moments) for index, moments in state["state"].items()}
     tensors = [(k, name, t) for k in given for name, t in given[k].items() if isinstance(t, Tensor)]
     if _loads_like_torch(optimizer):
         for index, name, sent in tensors:

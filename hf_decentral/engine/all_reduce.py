@@ -1,14 +1,14 @@
 """All-Reduce of quantized gradients for DistributedDataParallel and FSDP2: one replica, any optimizer.
 
     model = DistributedDataParallel(model)
-    CodedAllReduce("int4").attach(model)
+    QuantizedAllReduce("int4").attach(model)
 
 A worker may also be several processes, over which FSDP2 has sharded the model. It adds up exactly between
 them, and each of them then talks to those that hold the same shard in the other workers.
 
     mesh = init_device_mesh("cuda", (workers, devices), mesh_dim_names=("replicate", "shard"))
     fully_shard(model, mesh=mesh["shard"])
-    CodedAllReduce("int4", mesh=mesh["replicate"]).attach(model)
+    QuantizedAllReduce("int4", mesh=mesh["replicate"]).attach(model)
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.codecs.tiles import Piece, Shapes, piece_size
-from hf_decentral.engine.bucket import check, local
+from hf_decentral.codecs.tiles import Chunk, Shapes, choose_chunk_size
+from hf_decentral.engine.bucket import check_parameters, to_local
 from hf_decentral.engine.reduction import Reduction, bits_of
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range
 from hf_decentral.topology.base import Hosts
@@ -49,16 +49,16 @@ _SMALLEST_COMPILED_BUCKET = 1 << 20
 WORTH_COMPILING = 1 << 25  # gradients of a process; below, the seconds that it takes are not won back
 
 
-def bucket_mb(model: nn.Module) -> float:
+def suggest_bucket_mb(model: nn.Module) -> float:
     """Return a ``bucket_cap_mb`` with which DistributedDataParallel hands over gradients in time.
 
     It changes when a piece is sent, never the result.
     """
-    return piece_size(_trained(model)) / 2**20  # a quarter of a piece in float32
+    return choose_chunk_size(_trained(model)) / 2**20  # a quarter of a piece in float32
 
 
 def _trained(model: nn.Module) -> int:
-    return sum(local(p).numel() for p in model.parameters() if p.requires_grad)
+    return sum(to_local(p).numel() for p in model.parameters() if p.requires_grad)
 
 
 def future_of(gradients: Tensor) -> torch.futures.Future[Tensor]:
@@ -66,7 +66,7 @@ def future_of(gradients: Tensor) -> torch.futures.Future[Tensor]:
     return torch.futures.Future(devices=[gradients.device] if gradients.is_cuda else None)
 
 
-class CodedAllReduce:
+class QuantizedAllReduce:
     """The mean of one model's gradients over the workers, quantized between hosts. To make one is collective.
 
     Args:
@@ -104,7 +104,7 @@ class CodedAllReduce:
         self._deferred: dict[str, set[str]] = {}  # their names, by module
         # Of the backward pass under way:
         self._gradients: dict[str, Tensor] = {}
-        self._unsent: list[Piece] = []
+        self._unsent: list[Chunk] = []
         self._buckets: list[tuple[torch.futures.Future[Tensor], Tensor]] = []
         self._ended = True
 
@@ -153,9 +153,9 @@ class CodedAllReduce:
                 "wrap it in DistributedDataParallel, or shard it with fully_shard(model, mesh=mesh['shard'])",
             )
         names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
-        check(list(names), 0, names.__getitem__, self._mates)
+        check_parameters(list(names), 0, names.__getitem__, self._mates)
         for tensor in (*names, *model.buffers()):
-            own = local(tensor.detach())
+            own = to_local(tensor.detach())
             # Offloaded shards lie on the CPU, which the groups of a GPU mesh may not serve.
             mesh = getattr(tensor, "device_mesh", None)
             first = own.to(own.device if mesh is None else mesh.device_type).contiguous()
@@ -189,7 +189,7 @@ class CodedAllReduce:
         if model.process_group.size() != self._workers:
             raise ParameterError(
                 f"the model was wrapped with a process group of {model.process_group.size()}",
-                f"this CodedAllReduce averages over {self._workers} workers",
+                f"this QuantizedAllReduce averages over {self._workers} workers",
                 "wrap the model with the default group, or pass that group's axis of a device mesh as mesh=",
             )
         # torch.compile cuts its graphs by this attribute and asserts a minimum. DDP has read it already.
@@ -344,9 +344,9 @@ class CodedAllReduce:
     def _check_open(self) -> None:
         if self._closed:
             raise ParameterError(
-                "backward reached a CodedAllReduce that was closed or copied",
+                "backward reached a QuantizedAllReduce that was closed or copied",
                 "a model trains with the one that was attached to it, until that is closed",
-                "wrap the model again, and attach a new CodedAllReduce",
+                "wrap the model again, and attach a new QuantizedAllReduce",
             )
 
 

@@ -14,11 +14,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hf_decentral.averaging.rules import is_own, unused
-from hf_decentral.engine.bucket import check
-from hf_decentral.engine.consensus import alive
-from hf_decentral.engine.gradients import mark_trained, params_of, trainable
-from hf_decentral.engine.handshake import Rows, describe, make_equal, together
+from hf_decentral.averaging.rules import find_unused_rules, is_worker_local
+from hf_decentral.engine.bucket import check_parameters
+from hf_decentral.engine.consensus import list_handles
+from hf_decentral.engine.gradients import get_params, get_trainable, mark_trained
+from hf_decentral.engine.handshake import Rows, build_on_all_ranks, describe_parameters, make_equal
 from hf_decentral.engine.hooks import install
 from hf_decentral.engine.leftovers import destroy_unused, with_groups
 from hf_decentral.engine.plan import Order, Plan, make_plan
@@ -84,7 +84,7 @@ def decentralize(
         plan = make_plan(topology, order, averaging, wire.workers, where, bucket_mb, delay)
         return _handle(optimizer, model, wire, plan)
 
-    _join(together(wire, make, lambda handle: _settings(handle, model)), model, guard)
+    _join(build_on_all_ranks(wire, make, lambda handle: _settings(handle, model)), model, guard)
     return optimizer
 
 
@@ -151,9 +151,9 @@ def replan(
 
     # Workers that load are not yet at one step.
     now: Rows = (("the step at which it begins", str(handle.step)),) if unite else ()
-    plan = together(wire, make, lambda plan: plan.rows + now)
+    plan = build_on_all_ranks(wire, make, lambda plan: plan.rows + now)
     _prepare(wire, plan.topology)
-    handle.unite() if unite else handle.discard()
+    handle.average_parameters() if unite else handle.discard()
     with torch.inference_mode(False), torch.no_grad():
         handle.follow(plan)
     return handle
@@ -205,7 +205,7 @@ def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Processes:
 
 def gather_processes(transport: Transport, value: Any) -> list[Any]:
     """Return the value of every process of every worker. Collective."""
-    return [item for worker in transport.gather(transport.inside(value)) for item in worker]
+    return [item for worker in transport.gather(transport.gather_shards(value)) for item in worker]
 
 
 def _prepare(transport: Transport, topology: Topology) -> None:
@@ -238,7 +238,7 @@ def _handle(optimizer: Optimizer, model: nn.Module | None, transport: Transport,
             "pass model=..., or choose order='awc'",
         )
     reshard(sharing(model))  # or its parameters are not those of the optimizer
-    for rule in unused(model, plan.rules):
+    for rule in find_unused_rules(model, plan.rules):
         raise SettingsError(
             f"averaging has a rule for {rule.names!r}, and no parameter has such a name",
             "expected the name of a parameter or buffer of model=..., or a pattern",
@@ -257,10 +257,13 @@ def _handle(optimizer: Optimizer, model: nn.Module | None, transport: Transport,
                     return f"parameter {k} of group {g}"
         return "a parameter"
 
-    check(
-        params_of(optimizer), len(transport.local) if len(transport.local) > 1 else 0, name, transport.mates
+    check_parameters(
+        get_params(optimizer),
+        len(transport.local) if len(transport.local) > 1 else 0,
+        name,
+        transport.shard_group,
     )
-    check_sharing(model, params_of(optimizer), transport.mates)
+    check_sharing(model, get_params(optimizer), transport.shard_group)
     plan.check_optimizer(optimizer)
     return Gossip(optimizer, name, transport, plan)
 
@@ -270,7 +273,7 @@ def _settings(handle: Gossip, model: nn.Module | None) -> Rows:
     return (
         *handle.plan.rows,
         ("the optimizer", repr(type(optimizer).__name__)),
-        *describe(trainable(optimizer), handle._wire.name),
+        *describe_parameters(get_trainable(optimizer), handle._wire.name),
         *(
             (f"the shape of {name!r}", f"{list(t.shape)} of {t.dtype}")
             for name, t in _others(optimizer, model).items()
@@ -280,14 +283,14 @@ def _settings(handle: Gossip, model: nn.Module | None) -> Rows:
 
 def _others(optimizer: Optimizer, model: nn.Module | None) -> dict[str, Tensor]:
     """What is made equal at the beginning and never exchanged: frozen parameters and buffers, by name."""
-    trained = {id(p) for p in trainable(optimizer)}
-    frozen = [p for p in params_of(optimizer) if id(p) not in trained]
+    trained = {id(p) for p in get_trainable(optimizer)}
+    frozen = [p for p in get_params(optimizer) if id(p) not in trained]
     named = {f"frozen parameter {k}": p for k, p in enumerate(frozen)}
     if model is not None:
         known = {id(p) for p in frozen} | trained
         named.update({n: p for n, p in model.named_parameters() if id(p) not in known})
         named.update(model.named_buffers())
-    return {n: t for n, t in named.items() if not is_own(t)}
+    return {n: t for n, t in named.items() if not is_worker_local(t)}
 
 
 def _join(handle: Gossip, model: nn.Module | None, guard: bool | None) -> None:
@@ -302,17 +305,17 @@ def _make_equal(handle: Gossip, model: nn.Module | None) -> None:
     """Everybody begins with worker 0's numbers."""
     _prepare(handle.transport, handle.topology)
     optimizer = handle.optimizer
-    params = params_of(optimizer)
+    params = get_params(optimizer)
     own = {id(p) for p in params}
-    for other in alive():
+    for other in list_handles():
         if other is not handle and other.owns(own):
             other.named = None  # the parameters have the rules of this one now
             if other.lost is None:
-                other.unite(model)  # all go on from what all have learned, not worker 0 alone
+                other.average_parameters(model)  # all go on from what all have learned, not worker 0 alone
             other.retire()
     if handle.workers > 1:
-        make_equal(handle.transport, trainable(optimizer))
-        handle.know(params)
+        make_equal(handle.transport, get_trainable(optimizer))
+        handle.mark_synchronized(params)
         if len(handle.transport.local) == 1:
             make_equal(handle.transport, list(_others(optimizer, model).values()))
 
@@ -322,9 +325,9 @@ def _end() -> None:
     if getattr(sys, "last_type", None) is not None or not dist.is_initialized():
         return  # an error ended this process: the others shall hear of it, not of an orderly end
     # Neither those whose exchanges have failed, nor those of the process of which this one is a fork.
-    handles = [handle for handle in alive() if handle.lost is None and handle.process == os.getpid()]
+    handles = [handle for handle in list_handles() if handle.lost is None and handle.process == os.getpid()]
     for handle in handles:
-        handle.transport.hurry(_PATIENCE_SECONDS)
+        handle.transport.shorten_deadline(_PATIENCE_SECONDS)
     for handle in handles:
         try:
             if not any(bucket.held for bucket in handle._buckets or ()):  # as a signal leaves them

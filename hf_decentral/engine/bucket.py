@@ -16,8 +16,8 @@ from torch import Tensor
 from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging import Exchange, State
-from hf_decentral.averaging.rules import rule_of
-from hf_decentral.engine.sharing import spread
+from hf_decentral.averaging.rules import get_rule
+from hf_decentral.engine.sharing import is_dtensor
 from hf_decentral.errors import ParameterError
 from hf_decentral.transport import Pending, Processes, Send, Transport
 
@@ -31,23 +31,23 @@ Land = Callable[[Tensor, Tensor, State], None]
 """See :attr:`Averaging.land`."""
 
 
-def local(tensor: Tensor) -> Tensor:
+def to_local(tensor: Tensor) -> Tensor:
     """What lies in this process of a tensor: all of it, or its shard, in the same memory."""
-    if spread(tensor):
+    if is_dtensor(tensor):
         with torch.no_grad():
             return tensor.to_local()
     return tensor
 
 
-def copies(p: Tensor, mates: int) -> int:
+def count_copies(p: Tensor, mates: int) -> int:
     """How many of the ``mates`` processes of a worker hold the same numbers of a parameter as this one."""
-    if not spread(p):
+    if not is_dtensor(p):
         return mates
     cuts = [axis for axis, placement in enumerate(p.placements) if not placement.is_replicate()]
     return mates // prod(map(p.device_mesh.size, cuts))
 
 
-def check(params: Sequence[Tensor], stack: int, name: Name, mates: Sequence[int]) -> None:
+def check_parameters(params: Sequence[Tensor], stack: int, name: Name, mates: Sequence[int]) -> None:
     """See that every parameter can be exchanged.
 
     Args:
@@ -67,7 +67,7 @@ def check(params: Sequence[Tensor], stack: int, name: Name, mates: Sequence[int]
         if torch.nn.parameter.is_lazy(p) or p.device.type == "meta":
             advice = "run one forward pass, or load the weights, before decentralize()"
             raise _unsupported_parameter(name(p), "not initialized yet", advice)
-        own = local(p).data
+        own = to_local(p).data
         if p.layout != torch.strided or type(own) is not Tensor:
             kind = str(p.layout) if p.layout != torch.strided else f"a {type(own).__name__}"
             raise _unsupported_parameter(name(p), kind, "decentralize plain parameters only")
@@ -77,12 +77,12 @@ def check(params: Sequence[Tensor], stack: int, name: Name, mates: Sequence[int]
                 f"with {stack} workers in one process the first axis of every parameter has {stack} entries",
                 "stack the workers' parameters with torch.stack",
             )
-    _no_partial_overlap([(local(p), name(p)) for p in params])
+    _no_partial_overlap([(to_local(p), name(p)) for p in params])
 
 
 def _spread_inside(p: Tensor, name: Name, mates: Sequence[int]) -> None:
     """See that a sharded parameter is spread over the processes of one worker, and no further."""
-    processes = sorted(p.device_mesh.mesh.flatten().tolist()) if spread(p) else []
+    processes = sorted(p.device_mesh.mesh.flatten().tolist()) if is_dtensor(p) else []
     if not set(processes) <= set(mates):
         raise ParameterError(
             f"{name(p)} is spread over the processes {', '.join(map(str, processes))}",
@@ -121,7 +121,9 @@ def dense(p: Tensor) -> bool:
     return True
 
 
-def cut(params: Sequence[Tensor], workers: int, megabytes: float, mates: int = 1) -> list[list[list[Tensor]]]:
+def split_into_buckets(
+    params: Sequence[Tensor], workers: int, megabytes: float, mates: int = 1
+) -> list[list[list[Tensor]]]:
     """The parameters of each bucket; tied ones, which share their memory, stand together.
 
     Args:
@@ -133,11 +135,14 @@ def cut(params: Sequence[Tensor], workers: int, megabytes: float, mates: int = 1
     """
     kinds: dict[tuple[Any, ...], dict[tuple[int, int], list[Tensor]]] = {}
     for k, p in enumerate(reversed(params)):  # the last layers have their gradients first
-        tied, own = kinds.setdefault((p.device, p.dtype, copies(p, mates), rule_of(p)), {}), local(p)
+        tied, own = (
+            kinds.setdefault((p.device, p.dtype, count_copies(p, mates), get_rule(p)), {}),
+            to_local(p),
+        )
         tied.setdefault((own.data_ptr(), 0) if own.numel() else (0, k + 1), []).append(p)
     buckets: list[list[list[Tensor]]] = []
     for tied in kinds.values():
-        sizes = [local(same[0]).nbytes // workers for same in tied.values()]
+        sizes = [to_local(same[0]).nbytes // workers for same in tied.values()]
         limit = max(megabytes * 2**20, sum(sizes) / MOST)
         filled = limit
         for same, size in zip(tied.values(), sizes, strict=True):
@@ -172,7 +177,7 @@ class Transfer:
         transport: what carries them.
         step: number of the round.
         number: that of the bucket.
-        behind: whether the method runs behind the computing from its first line.
+        run_in_background: whether the method runs behind the computing from its first line.
         held: send nothing until :meth:`release`, or until somebody waits for the result.
     """
 
@@ -194,7 +199,11 @@ class Transfer:
                 return transport.start(request, step, number)
 
         self._start = start
-        begin = partial(transport.behind, like=x) if isinstance(transport, Processes) else transport.behind
+        begin = (
+            partial(transport.run_in_background, like=x)
+            if isinstance(transport, Processes)
+            else transport.run_in_background
+        )
         self._behind = begin if behind else None
         self._joined: Callable[..., None] | None = None
         self._pending: Pending | None = None
@@ -253,7 +262,7 @@ class Bucket:
     Args:
         tied: the parameters of this bucket; those that share their memory stand together.
         stack: length of their leading axis of workers; 0 where a process holds one worker.
-        mates: processes of each worker.
+        shard_group: processes of each worker.
 
     Attributes:
         tied: see above.
@@ -266,8 +275,8 @@ class Bucket:
 
     def __init__(self, tied: list[list[Tensor]], stack: int, mates: int = 1) -> None:
         self.tied = tied
-        self.copies = copies(tied[0][0], mates)
-        self.rule = rule_of(tied[0][0])
+        self.copies = count_copies(tied[0][0], mates)
+        self.rule = get_rule(tied[0][0])
         self._stack = stack
         params = self._params
         rows, align = stack or 1, max(1, _ALIGN_BYTES // params[0].element_size())
@@ -291,7 +300,7 @@ class Bucket:
     @property
     def _params(self) -> list[Tensor]:
         """What lies here of the parameters, tied ones once."""
-        return [local(same[0]) for same in self.tied]
+        return [to_local(same[0]) for same in self.tied]
 
     def parts(self, x: Tensor) -> Iterator[tuple[list[Tensor], Tensor]]:
         """The parameters (tied ones together), each with its part of some ``x [K, P]``."""
@@ -417,12 +426,12 @@ class Buckets(list[Bucket]):
         params: the parameters.
         stack: length of their leading axis of workers; 0 where a process holds one worker.
         megabytes: about how much of each worker goes into one bucket.
-        mates: processes of each worker.
+        shard_group: processes of each worker.
     """
 
     def __init__(self, params: Sequence[Tensor], stack: int, megabytes: float, mates: int = 1) -> None:
         self.params = list(params)
-        together = cut(params, max(1, stack), megabytes, mates)
+        together = split_into_buckets(params, max(1, stack), megabytes, mates)
         super().__init__(Bucket(tied, stack, mates) for tied in together)
 
     def release(self) -> None:
@@ -438,12 +447,12 @@ class Buckets(list[Bucket]):
         for bucket in self:
             x = bucket.x
             for same, (_, shape) in zip(bucket.tied, bucket.layout, strict=True):
-                first = local(same[0])
+                first = to_local(same[0])
                 pointer = first.data_ptr()
                 if first.numel() and pointer in pointers:
                     return False  # tied since
                 pointers.add(pointer)
-                for p in map(local, same):
+                for p in map(to_local, same):
                     if p.dtype != x.dtype or p.device != x.device or p.data_ptr() != pointer:
                         return False
                     if (p.shape[1:] if bucket._stack else p.shape) != shape:

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from hf_decentral.averaging.rules import is_own
-from hf_decentral.engine.bucket import Bucket, local
-from hf_decentral.engine.sharing import reshard, sharing, spread
+from hf_decentral.averaging.rules import is_worker_local
+from hf_decentral.engine.bucket import Bucket, to_local
+from hf_decentral.engine.sharing import is_dtensor, reshard, sharing
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF
 
@@ -36,14 +36,14 @@ def forget(handle: Any) -> None:
     _alive.pop(handle, None)
 
 
-def alive() -> list[Any]:
+def list_handles() -> list[Any]:
     """All handles, oldest first."""
     return sorted(_alive, key=_alive.__getitem__)
 
 
-def numbered() -> dict[int, Any]:
+def number_handles() -> dict[int, Any]:
     """Return all handles, oldest first, by a number that is the same on every worker."""
-    return {_alive[handle]: handle for handle in alive()}
+    return {_alive[handle]: handle for handle in list_handles()}
 
 
 def distance(buckets: Iterable[Bucket], transport: Transport) -> float:
@@ -57,22 +57,22 @@ def distance(buckets: Iterable[Bucket], transport: Transport) -> float:
         total += float(squares.mean()) / bucket.copies
     if device is None:
         return 0.0
-    total = sum(transport.inside(total))
+    total = sum(transport.gather_shards(total))
     squared = torch.full((len(transport.local), 1), total, dtype=torch.float64, device=device)
     return float(transport.average_(squared)[0].sqrt())
 
 
 def rows_of(tensor: Tensor, transport: Transport) -> Tensor:
     """A tensor that is in no bucket, with the axis of the workers of this process: ``[W, *shape]``."""
-    tensor = local(tensor)
+    tensor = to_local(tensor)
     return tensor.detach() if len(transport.local) > 1 else tensor.detach().unsqueeze(0)
 
 
-def mean_inside(numbers: Tensor, transport: Transport) -> Tensor:
+def average_over_shards(numbers: Tensor, transport: Transport) -> Tensor:
     """The mean of a few numbers over the processes of this worker, the same bits on each. Collective."""
-    if len(transport.mates) < 2:
+    if len(transport.shard_group) < 2:
         return numbers
-    return torch.stack(transport.inside(numbers.detach().cpu())).mean(0).to(numbers)
+    return torch.stack(transport.gather_shards(numbers.detach().cpu())).mean(0).to(numbers)
 
 
 def average_(tensor: Tensor, transport: Transport) -> None:
@@ -83,19 +83,19 @@ def average_(tensor: Tensor, transport: Transport) -> None:
     """
     rows = rows_of(tensor, transport)
     mean = transport.average_(rows.clone(memory_format=torch.contiguous_format))
-    rows.copy_(mean if spread(tensor) else mean_inside(mean, transport))
+    rows.copy_(mean if is_dtensor(tensor) else average_over_shards(mean, transport))
 
 
-def unite(model: nn.Module, transport: Transport) -> None:
+def average_diverged(model: nn.Module, transport: Transport) -> None:
     """Put the mean over the workers into all of a model that no optimizer exchanges. Collective."""
-    for tensor in apart(model, transport):
+    for tensor in find_diverged(model, transport):
         average_(tensor, transport)
 
 
 _SQUARES = ("exp_avg_sq", "max_exp_avg_sq")
 
 
-def unite_moments(optimizer: Optimizer, transport: Transport) -> None:
+def average_moments(optimizer: Optimizer, transport: Transport) -> None:
     """Give every worker the moments that fit the mean gradient of all. Collective.
 
     They are the mean over the workers. Adam's second moment is divided by the number of workers too: in small
@@ -155,7 +155,7 @@ def _united(outline: Any, own: Any, device: torch.device, transport: Transport) 
     return own
 
 
-def apart(model: nn.Module, transport: Transport, whole: bool = False) -> list[Tensor]:
+def find_diverged(model: nn.Module, transport: Transport, whole: bool = False) -> list[Tensor]:
     """What differs between the workers of a model that no optimizer exchanges: BatchNorm's statistics, a
     teacher that follows its student, a layer that was merged with an adapter. Collective.
 
@@ -166,24 +166,26 @@ def apart(model: nn.Module, transport: Transport, whole: bool = False) -> list[T
     """
     if len(transport.local) > 1:
         return []
-    for handle in alive():
-        handle.mark()
-    exchanged = set() if whole else {id(p) for handle in alive() for p in handle.exchanged}
+    for handle in list_handles():
+        handle.apply_rules()
+    exchanged = set() if whole else {id(p) for handle in list_handles() for p in handle.exchanged}
     # A module may have put new ones there.
-    present = [t for t in (*model.parameters(), *model.buffers()) if not is_own(t)]
+    present = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
     tensors = [t for t in present if id(t) not in exchanged and (t.is_floating_point() or t.is_complex())]
-    everybodys = transport.gather(transport.inside(checksums(tensors)))  # of each worker, process and tensor
+    everybodys = transport.gather(
+        transport.gather_shards(compute_checksums(tensors))
+    )  # of each worker, process and tensor
 
     def differs(tensor: Tensor, k: int) -> bool:
         sums = [tuple(process[k] for process in worker) for worker in everybodys]
-        return len(set(sums if spread(tensor) else sum(sums, ()))) > 1
+        return len(set(sums if is_dtensor(tensor) else sum(sums, ()))) > 1
 
     return [tensor for k, tensor in enumerate(tensors) if differs(tensor, k)]
 
 
-def checksums(tensors: Sequence[Tensor]) -> list[int]:
+def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
     """The sum of the bits of each tensor: equal where the tensors are."""
-    own = [local(t).detach() for t in tensors]
+    own = [to_local(t).detach() for t in tensors]
     real = [torch.view_as_real(t) if t.is_complex() else t for t in own]
     sums = [t.view(_BITS[t.itemsize]).sum() for t in real]
     return torch.stack([s.to(sums[0].device) for s in sums]).tolist() if sums else []  # one wait for all
@@ -205,17 +207,17 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     shared = sharing(model)
     reshard(shared)
     params = {id(p) for p in model.parameters()}
-    handles = alive()
+    handles = list_handles()
     owners = [handle for handle in handles if handle.owns(params)]
     with ExitStack() as stack:
         stack.callback(reshard, shared)
         for owner in owners:
-            stack.enter_context(owner.away())
+            stack.enter_context(owner.suspend())
             for bucket in owner.buckets():
                 own = bucket.values()
                 stack.callback(bucket.put, own)
                 bucket.put(owner.transport.average_(own.clone()))
-        for tensor in apart(model, handles[0].transport) if handles else ():
+        for tensor in find_diverged(model, handles[0].transport) if handles else ():
             stack.callback(_put, tensor, tensor.detach().clone())
             average_(tensor, handles[0].transport)
         yield model

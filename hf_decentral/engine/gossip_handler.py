@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from hf_decentral.averaging import rules
 from hf_decentral.engine import consensus
 from hf_decentral.engine.attach import decentralize
-from hf_decentral.engine.gradients import params_of
+from hf_decentral.engine.gradients import get_params
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.handshake import agree, make_equal
 from hf_decentral.engine.step import Gossip
@@ -39,12 +39,12 @@ class GossipHandler(SyncHandler):
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Decentralize an optimizer; do nothing until a model that it trains is prepared."""
         if optimizer not in _decentralized:
-            if not (trained := trained_by(optimizer, models)):
+            if not (trained := find_trained_models(optimizer, models)):
                 return
             model = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
             options = vars(self.config) | self._options()
             del options["workers"]
-            options["averaging"] = rules.of_model(options["averaging"], model, models)
+            options["averaging"] = rules.select_rules(options["averaging"], model, models)
             self._decentralize(optimizer, model, options)
             _decentralized.add(optimizer)
         super().prepare_optimizer(optimizer, models)
@@ -57,9 +57,11 @@ class GossipHandler(SyncHandler):
         super().prepare_model(model)
         if self.config.workers == 1 or self.exchanges(model):
             return
-        rules.mark(model, (), rules.split(self.config.averaging)[1])  # its optimizer may come later
+        rules.apply_rules(
+            model, (), rules.parse_rules(self.config.averaging)[1]
+        )  # its optimizer may come later
         named = {**dict(model.named_parameters()), **dict(model.named_buffers())}
-        tensors = {name: tensor for name, tensor in named.items() if not rules.is_own(tensor)}
+        tensors = {name: tensor for name, tensor in named.items() if not rules.is_worker_local(tensor)}
         shapes = [(f"the shape of {name!r}", f"{list(t.shape)} of {t.dtype}") for name, t in tensors.items()]
         agree(self.transport, (("the number of parameters and buffers", str(len(tensors))), *shapes))
         make_equal(self.transport, list(tensors.values()))
@@ -91,10 +93,10 @@ class GossipHandler(SyncHandler):
     @property
     def handles(self) -> list[Gossip]:
         """The gossip handles of the optimizers, oldest first."""
-        return [handle for handle in consensus.alive() if handle.optimizer in self.optimizers]
+        return [handle for handle in consensus.list_handles() if handle.optimizer in self.optimizers]
 
 
-def trained_by(optimizer: Optimizer, models: Sequence[nn.Module]) -> list[nn.Module]:
+def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> list[nn.Module]:
     """Return the models that have parameters of this optimizer."""
-    own = {id(p) for p in params_of(optimizer)}
+    own = {id(p) for p in get_params(optimizer)}
     return [model for model in models if any(id(p) in own for p in model.parameters())]

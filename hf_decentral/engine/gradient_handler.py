@@ -22,12 +22,12 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import replicas
-from hf_decentral.engine.all_reduce import CodedAllReduce, comm_hook, future_of
-from hf_decentral.engine.bucket import local
+from hf_decentral.engine.all_reduce import QuantizedAllReduce, comm_hook, future_of
+from hf_decentral.engine.bucket import to_local
 from hf_decentral.engine.ddp_forward import name_lost_peers
 from hf_decentral.engine.ddp_wait import time_final_wait
-from hf_decentral.engine.gossip_handler import trained_by
-from hf_decentral.engine.gradients import trainable
+from hf_decentral.engine.gossip_handler import find_trained_models
+from hf_decentral.engine.gradients import get_trainable
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.handshake import make_equal
 from hf_decentral.engine.leftovers import destroy_unused, with_groups
@@ -51,7 +51,7 @@ class AllReduceHandler(SyncHandler):
 
     def __init__(self, config: SyncConfig) -> None:
         super().__init__(config)
-        self._coded: weakref.WeakKeyDictionary[nn.Module, CodedAllReduce] = weakref.WeakKeyDictionary()
+        self._coded: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
         self._gradient_bytes = 0
         self._counters: list[RemovableHandle] = []
@@ -103,7 +103,7 @@ class AllReduceHandler(SyncHandler):
 
     def _repair_replicas(self, model: nn.Module) -> None:
         """Give all workers the first one's values of the reduced parameters, if they differ. Collective."""
-        gossiping = {id(p) for held in self.optimizers if not self.in_sync(held) for p in trainable(held)}
+        gossiping = {id(p) for held in self.optimizers if not self.in_sync(held) for p in get_trainable(held)}
         ignored = getattr(model, "parameters_to_ignore", ())
         named = (model.module if isinstance(model, DistributedDataParallel) else model).named_parameters()
         params = {n: p for n, p in named if p.requires_grad and n not in ignored and id(p) not in gossiping}
@@ -140,12 +140,12 @@ class AllReduceHandler(SyncHandler):
 
     def _quantizes(self) -> bool:
         hosts = self.hosts()
-        return self.config.averaging in QUANTIZED and codes_pay(hosts)
+        return self.config.averaging in QUANTIZED and should_quantize(hosts)
 
-    def _open(self, model: nn.Module) -> CodedAllReduce:
+    def _open(self, model: nn.Module) -> QuantizedAllReduce:
         destroy_unused(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
-        coded = with_groups(partial(CodedAllReduce, config.averaging, self.hosts(), timeout, config.mesh))
+        coded = with_groups(partial(QuantizedAllReduce, config.averaging, self.hosts(), timeout, config.mesh))
         self._coded[_uncompiled(model)] = coded
         return coded
 
@@ -158,7 +158,7 @@ class AllReduceHandler(SyncHandler):
     @contextmanager
     def _before_forward(self) -> Iterator[None]:
         self.on_forward()
-        with self.naming(), self.timing_waits():  # DDP broadcasts buffers here
+        with self.translate_errors(), self.timing_waits():  # DDP broadcasts buffers here
             yield
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
@@ -170,7 +170,7 @@ class AllReduceHandler(SyncHandler):
     def read_counters(self) -> Counters:
         """Add the gradients; unless they are quantized, as a ring All-Reduce sends them."""
         sent, waited, share, averaged = super().read_counters()
-        coded = self.coded
+        coded = self.reducers
         sent += share * self._gradient_bytes + sum(own.bytes_to(self.tally.remote or ()) for own in coded)
         return Counters(sent, waited if coded or self._times_ddp else None, share, averaged)
 
@@ -182,7 +182,7 @@ class AllReduceHandler(SyncHandler):
     def _check_reduced(self, optimizer: Optimizer) -> None:
         """Warn of a step inside ``no_sync()``, and drop the report, which cannot see the script's traffic."""
         unsynced = [m for m in self.models if not getattr(m, "require_backward_grad_sync", True)]
-        if not unsynced or not trained_by(optimizer, unsynced):
+        if not unsynced or not find_trained_models(optimizer, unsynced):
             return
         self.tally.restart()
         if not self.is_stock and not self._warned_of_local_steps and torch.distributed.get_rank() == 0:
@@ -197,10 +197,12 @@ class AllReduceHandler(SyncHandler):
     @_disable_dynamo
     def _count(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._check_reduced(optimizer)
-        if self.coded:
+        if self.reducers:
             return  # it counts its own bytes
-        for p in trainable(optimizer):
-            self._gradient_bytes += local(p).numel() * min(p.itemsize, (self._wire_dtype or p.dtype).itemsize)
+        for p in get_trainable(optimizer):
+            self._gradient_bytes += to_local(p).numel() * min(
+                p.itemsize, (self._wire_dtype or p.dtype).itemsize
+            )
 
     def reset(self) -> None:
         """Also stop counting."""
@@ -211,14 +213,14 @@ class AllReduceHandler(SyncHandler):
     def close(self) -> None:
         """Also free the residuals."""
         self._keep_totals()
-        for coded in self.coded:
+        for coded in self.reducers:
             coded.close()
         for model in self.models:
             self._coded.pop(_uncompiled(model), None)
         super().close()
 
     @property
-    def coded(self) -> list[CodedAllReduce]:
+    def reducers(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce of each model that has one."""
         return [self._coded[model] for model in map(_uncompiled, self.models) if model in self._coded]
 
@@ -228,17 +230,17 @@ class AllReduceHandler(SyncHandler):
         ring = 2 * (self.config.workers - 1) / self.config.workers * self._gradient_bytes
         return super().sent_bytes + ring
 
-    def _senders(self) -> Sequence[Gossip | CodedAllReduce]:
-        return [*self.handles, *self.coded]
+    def _senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
+        return [*self.handles, *self.reducers]
 
     def state_dict(self) -> list[dict[str, Tensor]]:
         """Return the quantization residuals."""
-        return [coded.state_dict() for coded in self.coded]
+        return [coded.state_dict() for coded in self.reducers]
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
         """Restore the residuals; a checkpoint without any clears them."""
         residuals = iter(state)
-        for coded in self.coded:
+        for coded in self.reducers:
             coded.load_state_dict(next(residuals, {}))
 
 
@@ -273,6 +275,6 @@ def _uncompiled(model: nn.Module) -> nn.Module:
     return getattr(model, "_orig_mod", model)
 
 
-def codes_pay(hosts: Hosts) -> bool:
+def should_quantize(hosts: Hosts) -> bool:
     """Return whether to quantize gradients: not inside one host."""
     return hosts is None or len(set(hosts)) > 1

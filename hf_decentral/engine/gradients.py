@@ -9,9 +9,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hf_decentral.averaging import Averaging, State
-from hf_decentral.averaging.rules import Rule, is_own, mark
-from hf_decentral.engine.bucket import Bucket, Buckets, local
-from hf_decentral.engine.consensus import alive, mean_inside
+from hf_decentral.averaging.rules import Rule, apply_rules, is_worker_local
+from hf_decentral.engine.bucket import Bucket, Buckets, to_local
+from hf_decentral.engine.consensus import average_over_shards, list_handles
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF
 
@@ -74,7 +74,7 @@ def adjust(
             method.measure(*turn) / bucket.copies for bucket, turn in zip(buckets, turns, strict=True)
         ]
         total = torch.stack([numbers.to(measured[0].device) for numbers in measured]).sum(0)
-        total = mean_inside(total, transport) * len(transport.mates)
+        total = average_over_shards(total, transport) * len(transport.shard_group)
         for _, x, state in turns:
             state.local.measured = total.to(x.device)
     for bucket, (g, x, state) in zip(buckets, turns, strict=True):
@@ -99,24 +99,27 @@ def _gathered(bucket: Bucket, state: State) -> Tensor:
 
 def _gradient(same: Sequence[Tensor]) -> Tensor | None:
     """That of the first of tied parameters which has one."""
-    return next((local(p.grad) for p in same if p.grad is not None), None)
+    return next((to_local(p.grad) for p in same if p.grad is not None), None)
 
 
-def params_of(optimizer: Optimizer) -> list[Tensor]:
+def get_params(optimizer: Optimizer) -> list[Tensor]:
     """Everything that an optimizer has."""
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def trainable(optimizer: Optimizer) -> list[Tensor]:
+def get_trainable(optimizer: Optimizer) -> list[Tensor]:
     """What an optimizer trains now and averages, in an order that is the same on every worker."""
-    return [p for p in params_of(optimizer) if p.requires_grad and not is_own(p)]
+    return [p for p in get_params(optimizer) if p.requires_grad and not is_worker_local(p)]
 
 
 def mark_trained(optimizer: Optimizer, model: nn.Module | None, rules: Sequence[Rule]) -> None:
     """Let parameters know which rule is theirs, but not those that other optimizers train beside this one."""
-    own, others = params_of(optimizer), [{id(p) for p in params_of(handle.optimizer)} for handle in alive()]
+    own, others = (
+        get_params(optimizer),
+        [{id(p) for p in get_params(handle.optimizer)} for handle in list_handles()],
+    )
     beside = [params for params in others if params.isdisjoint(map(id, own))]
-    mark(model, own, rules, set().union(*beside))
+    apply_rules(model, own, rules, set().union(*beside))
 
 
 @torch.no_grad()
@@ -139,7 +142,7 @@ def drop(optimizer: Optimizer) -> None:
 
 
 @torch.no_grad()
-def finite(tensors: list[Tensor]) -> bool:
+def all_finite(tensors: list[Tensor]) -> bool:
     """Whether all numbers in these tensors are finite."""
     dense = [t._values() if t.is_sparse else t for t in tensors if t.numel()]
     # The Euclidean norm takes a ninth of the time of the largest modulus; it may overflow on finite numbers.
@@ -149,14 +152,16 @@ def finite(tensors: list[Tensor]) -> bool:
 
 def gradients_of(optimizer: Optimizer) -> list[Tensor]:
     """The gradients that there are, as far as they lie here."""
-    return [local(p.grad) for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+    return [
+        to_local(p.grad) for group in optimizer.param_groups for p in group["params"] if p.grad is not None
+    ]
 
 
 WIDEST = 16  # bytes of a complex128, the widest element
 
 
-def trained_bytes(optimizer: Optimizer, widest: int = WIDEST) -> int:
+def count_trained_bytes(optimizer: Optimizer, widest: int = WIDEST) -> int:
     """Bytes of what lies here of the parameters that an optimizer trains, of a number no more than
     ``widest``."""
     params = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    return sum(local(p).numel() * min(p.element_size(), widest) for p in params)
+    return sum(to_local(p).numel() * min(p.element_size(), widest) for p in params)

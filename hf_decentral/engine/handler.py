@@ -20,9 +20,9 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ignored
 from hf_decentral.engine import consensus, replicas
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.engine.attach import gather_processes, open_transport
-from hf_decentral.engine.gradients import trainable
+from hf_decentral.engine.gradients import get_trainable
 from hf_decentral.engine.step import Gossip
 from hf_decentral.engine.tally import Counters, Tally
 from hf_decentral.errors import LaunchError, workers_disagree
@@ -31,7 +31,7 @@ from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import Processes, find_hosts, messages
 from hf_decentral.transport.link_test import ring_share
-from hf_decentral.transport.lost import Notes, cause_of, of_the_wire
+from hf_decentral.transport.lost import Notes, describe_cause, is_connection_error
 from hf_decentral.transport.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
@@ -157,7 +157,7 @@ class SyncHandler:
 
     def backward(self, syncs: bool) -> AbstractContextManager[None]:
         """Return the context of a backward pass; ``syncs`` is False while gradients only accumulate."""
-        return self.naming()
+        return self.translate_errors()
 
     def in_sync(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer's parameters should be equal on all workers."""
@@ -171,7 +171,7 @@ class SyncHandler:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
         if self.find_diverged(model, whole=True):
             for handle in self.handles:
-                handle.unite(model)
+                handle.average_parameters(model)
 
     def find_diverged(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
         """Return the tensors that differ between workers, though no optimizer exchanges them. Collective.
@@ -180,7 +180,7 @@ class SyncHandler:
             whole: include those that optimizers exchange.
         """
         handles = self.handles if self.config.workers > 1 else []
-        return consensus.apart(model, handles[0].transport, whole) if handles else []
+        return consensus.find_diverged(model, handles[0].transport, whole) if handles else []
 
     def mean(self, value: float) -> float:
         """Return the mean of a number over all processes, bitwise equal on all. Collective."""
@@ -221,7 +221,7 @@ class SyncHandler:
         """Return a context whose time the report counts as waiting."""
         return nullcontext() if self.tally.remote is None else self.stopwatch.running()
 
-    def _senders(self) -> Sequence[Gossip | CodedAllReduce]:
+    def _senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
         return self.handles
 
     def _keep_totals(self) -> None:
@@ -238,12 +238,12 @@ class SyncHandler:
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
         """Restore what :meth:`state_dict` returned on this process."""
 
-    def drifted(self) -> list[int]:
+    def find_drifted_processes(self) -> list[int]:
         """Return the processes whose weights should equal the first worker's, and do not. Collective.
 
         It sends no weights, since a signal may be pending. The next step repairs what it finds.
         """
-        trained = (p for optimizer in filter(self.in_sync, self.optimizers) for p in trainable(optimizer))
+        trained = (p for optimizer in filter(self.in_sync, self.optimizers) for p in get_trainable(optimizer))
         params = {str(index): p for index, p in enumerate(trained)}
         shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())
         every = self.gather((shard, replicas.compute_fingerprints(params.values())))
@@ -273,21 +273,21 @@ class SyncHandler:
         """Return the value of every process, or raise :class:`PeerLost`. Collective."""
         if (transport := self._open_transport()) is not None:
             return gather_processes(transport, value)
-        with self.naming():
+        with self.translate_errors():
             return gather_world(value) if self.config.workers > 1 else [value]
 
     @contextmanager
-    def naming(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Turn an error of torch.distributed into a :class:`PeerLost` that names the worker."""
         try:
             yield
         except RuntimeError as error:
-            if self.config.workers == 1 or not of_the_wire(error) or not dist.is_initialized():
+            if self.config.workers == 1 or not is_connection_error(error) or not dist.is_initialized():
                 raise
             if (transport := self._open_transport()) is not None:
                 raise transport.explain(error) from error
             others = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
-            raise Notes(dist.get_rank(), "before").explain(others, -1, cause_of(error)) from error
+            raise Notes(dist.get_rank(), "before").explain(others, -1, describe_cause(error)) from error
 
     def _open_transport(self) -> Processes | None:
         # An optimizer's comes first: it knows in which round the others wait.
@@ -307,7 +307,7 @@ def check_same(subject: str, values: Sequence[str]) -> None:
         raise workers_disagree(subject, majority, others)
 
 
-def counted(workers: int, processes: int) -> str:
+def describe_workers(workers: int, processes: int) -> str:
     """How many workers there are, in words, and of how many processes."""
     shared = f" of {processes // workers} processes" if processes > workers else ""
     return f"{workers} worker{'s' * (workers != 1)}{shared}"

@@ -10,17 +10,17 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from hf_decentral.engine.bucket import Buckets, Name, check, dense
+from hf_decentral.engine.bucket import Buckets, Name, check_parameters, dense
 from hf_decentral.engine.consensus import average_, rows_of
 from hf_decentral.engine.memories import Memories
-from hf_decentral.errors import MismatchError, by_worker, refer_to, workers_disagree
+from hf_decentral.errors import MismatchError, format_by_worker, refer_to_worker, workers_disagree
 from hf_decentral.transport import Transport
 
 T = TypeVar("T")
 Rows = tuple[tuple[str, str], ...]
 
 
-def describe(params: Sequence[Tensor], name: Name) -> Rows:
+def describe_parameters(params: Sequence[Tensor], name: Name) -> Rows:
     """The parameters as settings, one for each, so that the message names the one that differs."""
     rows = [("the number of trainable parameters", str(len(params)))]
     for p in params:
@@ -53,23 +53,23 @@ def agree(transport: Transport, settings: Rows, error: Exception | None = None) 
     """
     problem = None if error is None else str(error) or type(error).__name__
     proposals: list[tuple[Rows, str | None]] = transport.gather(
-        _of_one(transport.inside((settings, problem)))
+        _of_one(transport.gather_shards((settings, problem)))
     )
     if error is not None:
         raise error
     problems = {k: text for k, (_, text) in enumerate(proposals) if text is not None}
     if problems:
         failed = MismatchError(
-            f"another worker could not begin ({by_worker(problems)})",
+            f"another worker could not begin ({format_by_worker(problems)})",
             "all workers begin together",
             "mend what that worker says and start again",
         )
-        refer_to(min(problems), failed)
+        refer_to_worker(min(problems), failed)
         raise failed
     disagreement = _compare([rows for rows, _ in proposals])
     if disagreement is not None:
         if transport.local[0]:
-            refer_to(0, disagreement)
+            refer_to_worker(0, disagreement)
         raise disagreement
 
 
@@ -81,7 +81,7 @@ def _of_one(processes: list[tuple[Rows, str | None]]) -> tuple[Rows, str | None]
     return processes[0][0], problems[0] if problems else own
 
 
-def together(transport: Transport, make: Callable[[], T], rows: Callable[[T], Rows]) -> T:
+def build_on_all_ranks(transport: Transport, make: Callable[[], T], rows: Callable[[T], Rows]) -> T:
     """Make something on every worker, and see that it is the same on all. Collective.
 
     Args:
@@ -133,10 +133,10 @@ def renewed(
         ParameterError, MismatchError: a parameter that cannot be exchanged, or workers that disagree.
     """
     transport, stack = wire.transport, len(wire.transport.local) if len(wire.transport.local) > 1 else 0
-    together(
+    build_on_all_ranks(
         transport,
-        lambda: check(params, stack, wire.name, transport.mates),
-        lambda _: describe(params, wire.name),
+        lambda: check_parameters(params, stack, wire.name, transport.shard_group),
+        lambda _: describe_parameters(params, wire.name),
     )
     now = {id(p) for p in params}
     for p in old.params if old is not None else ():
@@ -148,9 +148,9 @@ def renewed(
             average_(p, transport)
         memories.clear()
     with torch.inference_mode(False), torch.no_grad():
-        buckets = Buckets(params, stack, wire.bucket_mb, len(transport.mates))
+        buckets = Buckets(params, stack, wire.bucket_mb, len(transport.shard_group))
     # A method may refuse the shards of one process alone.
-    together(transport, lambda: memories.fit(buckets), lambda _: ())
+    build_on_all_ranks(transport, lambda: memories.fit(buckets), lambda _: ())
     return buckets
 
 

@@ -15,7 +15,7 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from hf_decentral.engine.gradients import drop, finite, gradients_of, unscale
+from hf_decentral.engine.gradients import all_finite, drop, gradients_of, unscale
 from hf_decentral.engine.step import Gossip
 from hf_decentral.errors import ParameterError
 from hf_decentral.rounds import Order
@@ -69,7 +69,7 @@ class Hooks:
             first,
             optimizer.register_step_pre_hook(self._before),
             optimizer.register_step_post_hook(self._after),
-            optimizer.register_state_dict_post_hook(lambda _, own: {**own, STATE_KEY: gossip.state()}),
+            optimizer.register_state_dict_post_hook(lambda _, own: {**own, STATE_KEY: gossip.state_dict()}),
             optimizer.register_load_state_dict_pre_hook(self._load),
         ]
         if model is not None:
@@ -109,7 +109,7 @@ class Hooks:
                 "process with torch.save, and give it to gossip(optimizer).load() after this.",
                 STATE_KEY,
             )
-        self._gossip.load(state.get(STATE_KEY, {}))
+        self._gossip.load_state_dict(state.get(STATE_KEY, {}))
 
     @_disable_dynamo
     def _before(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -126,7 +126,9 @@ class Hooks:
                 "call backward() yourself and then step() without a closure; L-BFGS cannot be decentralized",
             )
         self._outermost = caller
-        if self._looks() and not all(self._gossip.transport.inside(finite(gradients_of(optimizer)))):
+        if self._looks() and not all(
+            self._gossip.transport.gather_shards(all_finite(gradients_of(optimizer)))
+        ):
             self._skip()
         with torch.no_grad():
             self._gossip.before_step()

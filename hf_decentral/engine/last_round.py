@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 def interrupt_waits(seconds: float) -> None:
     """From another thread, end the exchanges for which a step has waited so long."""
-    for handle in consensus.alive():
+    for handle in consensus.list_handles():
         since = handle.waiting_since
         if since is not None and time.monotonic() - since >= seconds and handle.may_give_up:
             _interrupt(handle)
@@ -27,13 +27,13 @@ def _interrupt(handle: Gossip) -> None:
         handle.transport.interrupt()
 
 
-def settle(gather: Callable[[Any], list[Any]]) -> None:
+def settle_rounds(gather: Callable[[Any], list[Any]]) -> None:
     """Leave the rounds in the same state on all workers, without waiting for any. Collective.
 
     Workers learn of a signal at different times. A round that one has started is started by all, or it would
     never end; one that any has given up is given up by all.
     """
-    handles = consensus.numbered()
+    handles = consensus.number_handles()
     buckets = {(n, k): b for n, handle in handles.items() for k, b in enumerate(handle._buckets or ())}
     own_started = {key for key, bucket in buckets.items() if bucket.begun is not None and not bucket.held}
     started, given_up = zip(*gather((own_started, {n: h.gave_up for n, h in handles.items()})), strict=True)

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from hf_decentral.transport.parts import destroy
+from hf_decentral.transport.parts import destroy_group
 
 T = TypeVar("T")
 _owned: list[tuple[weakref.ref[Any], list[weakref.ref[Any]]]] = []  # in the same order on every process
@@ -32,4 +32,4 @@ def destroy_unused(gather: Callable[[Any], list[Any]]) -> None:
     unused = {index for index, (owner, _) in enumerate(_owned) if owner() is None}
     for index in sorted(set.intersection(*gather(unused)), reverse=True):
         for group in _owned.pop(index)[1]:
-            destroy(group())
+            destroy_group(group())

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import torch
 
-from hf_decentral.engine.bucket import Bucket, local
+from hf_decentral.engine.bucket import Bucket, to_local
 
 
 class Loads:
@@ -35,7 +35,7 @@ class Loads:
 def _checksum(bucket: Bucket) -> int:
     total = 0
     for same in bucket.tied:
-        values = local(same[0]).detach().cpu().contiguous().view(-1)
+        values = to_local(same[0]).detach().cpu().contiguous().view(-1)
         if values.numel():
             total = zlib.crc32(values.view(torch.uint8).numpy().data, total)
     return total

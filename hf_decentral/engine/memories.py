@@ -14,7 +14,7 @@ from hf_decentral.averaging.base import Plan, no_complex
 from hf_decentral.codecs.base import FEW_BYTES
 from hf_decentral.engine.bucket import Bucket, Buckets
 from hf_decentral.errors import wrong_checkpoint
-from hf_decentral.topology.spectrum import mean_sent
+from hf_decentral.topology.spectrum import count_mean_sent
 
 logger = logging.getLogger(__name__)
 
@@ -87,12 +87,12 @@ class Memories:
         self.clear()
         self.fit(buckets)
 
-    def state(self) -> list[dict[str, Any]]:
+    def state_dict(self) -> list[dict[str, Any]]:
         """What a checkpoint must hold."""
         return [dict(state) for state in self.states]
 
-    def load(self, states: list[dict[str, Any]] | None) -> None:
-        """Remember what :meth:`state` gave; None: nothing is known."""
+    def load_state_dict(self, states: list[dict[str, Any]] | None) -> None:
+        """Remember what :meth:`state_dict` gave; None: nothing is known."""
         self._unknown, states = states is None, states or []
         self.states = [
             State({name: item.clone() if isinstance(item, Tensor) else item for name, item in items.items()})
@@ -107,8 +107,8 @@ def _weigh(plan: Plan, buckets: Sequence[tuple[Bucket, State]]) -> None:
     if message is None or numbers < FEW_BYTES or not active:
         return
     code = sum(message(bucket.x, state) for bucket, state in buckets)
-    coded = code * mean_sent(plan.topology, active, coded=True)
-    plain = numbers * mean_sent(plan.topology, active)
+    coded = code * count_mean_sent(plan.topology, active, coded=True)
+    plain = numbers * count_mean_sent(plan.topology, active)
     if coded > plain:
         _warn(plan.averaging, plan.topology.name, coded / 1e6, plain / 1e6)
 

@@ -9,12 +9,12 @@ from math import inf
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import Plan
-from hf_decentral.averaging.rules import split
+from hf_decentral.averaging.rules import parse_rules
 from hf_decentral.codecs.formats import check_for_gossip
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.rounds import Order
 from hf_decentral.topology.base import Hosts, Topology
-from hf_decentral.topology.combinators import seldom
+from hf_decentral.topology.combinators import subsample_rounds
 
 __all__ = ["Order", "Plan", "make_plan", "too_many_in_flight"]
 
@@ -43,7 +43,7 @@ def make_plan(
         raise out_of_range("topology.workers", topology.workers, f"{workers}, the workers here", advice)
     if not isinstance(bucket_mb, (int, float)) or not 0 < bucket_mb < inf:
         raise out_of_range("bucket_mb", bucket_mb, "megabytes, more than 0", "leave it out for 4")
-    method, rules = split(averaging)
+    method, rules = parse_rules(averaging)
     for name in (method, *(rule.averaging for rule in rules)):
         check_for_gossip(name)
     plan = Plan(topology, averaging, methods.build(method), Order(order), bucket_mb, delay, rules)
@@ -76,7 +76,7 @@ def _with_rules(plan: Plan) -> Plan:
                 "leave every() out of the rule, or above() out of the topology",
             )
         if rule.steps:
-            topology = plan.topology if rule.steps == 1 else seldom(rule.steps, plan.topology)
+            topology = plan.topology if rule.steps == 1 else subsample_rounds(rule.steps, plan.topology)
             other = replace(plan, topology=topology, averaging=rule.averaging, rules=())
             others[number] = replace(other, method=methods.build(rule.averaging))
             _check(others[number])

@@ -20,7 +20,7 @@ from hf_decentral.codecs import tiles as tiling
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.low_bit import LowBitQuantizer
 from hf_decentral.codecs.quantizer import Quantizer
-from hf_decentral.codecs.tiles import Piece, Shapes
+from hf_decentral.codecs.tiles import Chunk, Shapes
 from hf_decentral.errors import CheckpointError, SettingsError, unknown_name
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps, run_in_memory
 
@@ -70,8 +70,10 @@ class Reduction:
                 "choose averaging='int4', or train on the CPU",
             )
         self._position, self._workers = position, position.hosts * position.workers_per_host
-        size = tiling.piece_size(numbers or sum(self.sizes.values()), device.type == "cpu")
-        self.pieces = tiling.cut(shapes, size, self._workers, bits if position.hosts > 1 else None)
+        size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
+        self.pieces = tiling.split_into_chunks(
+            shapes, size, self._workers, bits if position.hosts > 1 else None
+        )
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
         self._quantizers = {
             p: _low_bit(p.bits, p.rank, *p.shape[1:], device) if p.rank else _quantizer(p.bits, *p.shape[1:])
@@ -113,7 +115,7 @@ class Reduction:
                 fused &= _fused(quantizer, (piece.shape[0], (hosts - 1) * shard, shard), self.checksum.device)
         return fused
 
-    def steps(self, piece: Piece, gradients: Mapping[str, Tensor]) -> Steps:
+    def steps(self, piece: Chunk, gradients: Mapping[str, Tensor]) -> Steps:
         """Replace a piece of the flat gradients by its mean over the workers."""
         _, hosts, _, workers_per_host = self._position
         quantizer = self._quantizers.get(piece)
@@ -134,7 +136,7 @@ class Reduction:
         weight = 1 / self._workers
         piece.scatter(quantizer.decode(message, weight) if quantizer else message * weight, gradients)
 
-    def _encode_shards(self, piece: Piece, tiles: Tensor) -> tuple[Tensor, Tensor]:
+    def _encode_shards(self, piece: Chunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
         """Return the own shard as it is, and the message that has a part for each host."""
         host, residual = self._position.host, self._residuals[piece]
         shards = tiles.view_as(residual)
@@ -145,7 +147,7 @@ class Reduction:
         last = min(host, len(shards) - 2) * len(own)
         return own, torch.cat([message, message[last : last + len(own)]])
 
-    def _encode_sum(self, piece: Piece, own: Tensor, received: Tensor) -> Tensor:
+    def _encode_sum(self, piece: Chunk, own: Tensor, received: Tensor) -> Tensor:
         """Return the message for the sum of the own shard over all hosts."""
         host, hosts, *_ = self._position
         quantizer, parts = self._quantizers[piece], torch.unflatten(received, 0, (hosts, -1))
@@ -153,7 +155,7 @@ class Reduction:
         others = _sum(quantizer.decode(parts[:-1].flatten(0, 1)), hosts - 1)
         return self._encode(piece, others.add_(own), slice(-1, None))
 
-    def _encode(self, piece: Piece, tiles: Tensor, shards: slice) -> Tensor:
+    def _encode(self, piece: Chunk, tiles: Tensor, shards: slice) -> Tensor:
         state = [
             kept[piece][shards].flatten(0, 1) for kept in (self._residuals, self._norms) if piece in kept
         ]
@@ -224,7 +226,7 @@ class Reduction:
         return shards[order]
 
 
-def _by_part(piece: Piece, norms: Tensor) -> dict[str, Tensor]:
+def _by_part(piece: Chunk, norms: Tensor) -> dict[str, Tensor]:
     """Return views of a piece's norms. A key names a part's place, which FSDP2 may change in any step."""
     return {
         f"{part.name}:{part.first},{span.start}-{span.stop} of {piece.shape}:norms": norms.view(-1)[span]
@@ -245,7 +247,7 @@ class SimulatedAllReduce:
     """The quantized mean for workers in one process; bitwise what as many single-worker hosts compute.
 
     Args:
-        code: as of ``CodedAllReduce``.
+        code: as of ``QuantizedAllReduce``.
         parameters: named tensors ``[W, *shape]``, in the model's order.
 
     Attributes:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.engine.bucket import local
+from hf_decentral.engine.bucket import to_local
 
 logger = logging.getLogger(__name__)
 _FIRST_CHECK, _CHECK_EVERY = 10, 200
@@ -44,7 +44,7 @@ def is_check_due(step: int) -> bool:
 def compute_fingerprints(params: Iterable[Tensor]) -> Tensor:
     """Return each parameter's norm and the sums of its parts, as ``[parameters, 1 + parts]`` on the CPU."""
     rows = []
-    for p in map(local, params):
+    for p in map(to_local, params):
         parts = (torch.view_as_real(p) if p.is_complex() else p).reshape(-1).tensor_split(_PARTS)
         norms = torch.stack([torch.linalg.vector_norm(part, dtype=torch.float64) for part in parts])
         rows.append(torch.stack([norms.norm(), *(part.sum(dtype=torch.float64) for part in parts)]))

@@ -94,7 +94,7 @@ class Schedule:
         if self._pending is not None:
             self._pending.settle()
 
-    def state(self, step: int, combined: bool) -> dict[str, Any]:
+    def state_dict(self, step: int, combined: bool) -> dict[str, Any]:
         """What a checkpoint must hold; the round of ``step`` is begun again unless it is combined."""
         if not self._topology.least:
             return {}
@@ -102,8 +102,8 @@ class Schedule:
         begun, distance = self._before if again else (self._begun, self.distance)
         return {"rounds": begun, "distance": distance}
 
-    def load(self, state: dict[str, Any]) -> None:
-        """Go on where :meth:`state` was taken."""
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Go on where :meth:`state_dict` was taken."""
         self._pending = None
         self._step = -1
         self._round = self._idle
@@ -118,7 +118,7 @@ class Schedule:
             self._pending = None
             # Rounding may leave a little less than nothing.
             squared = float((mean[WIDTH] - mean[:WIDTH].square().sum()).clamp(min=0))
-            self.distance = sum(self._transport.inside(squared)) ** 0.5
+            self.distance = sum(self._transport.gather_shards(squared)) ** 0.5
 
 
 class Sketcher:

@@ -32,7 +32,7 @@ def reshard(modules: Iterable[FSDPModule]) -> None:
         module.reshard()
 
 
-def spread(tensor: Any) -> TypeGuard[DTensor]:
+def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:
     """True for a DTensor, of which this process may hold a part."""
     return hasattr(tensor, "device_mesh")  # its class takes most of a second to import
 
@@ -65,13 +65,15 @@ def check_sharing(model: nn.Module | None, trained: Sequence[Tensor], mates: Seq
             "shard the model first, then make the optimizer of model.parameters(), then call decentralize()",
         )
     for name, module in model.named_modules():
-        if getattr(module, "sparse", False) is True and any(map(spread, module.parameters(recurse=False))):
+        if getattr(module, "sparse", False) is True and any(
+            map(is_dtensor, module.parameters(recurse=False))
+        ):
             raise ParameterError(
                 f"the layer {name!r} is sharded and has sparse gradients",
                 "expected dense ones, since FSDP2 cannot reduce others",
                 "make it with sparse=False, or leave it out with fully_shard(..., ignored_params=...)",
             )
-    if dist.get_rank() == 0 and not any(map(spread, trained)):
+    if dist.get_rank() == 0 and not any(map(is_dtensor, trained)):
         _warn(len(mates))
 
 

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.engine import consensus, stopping
 from hf_decentral.engine.bucket import Bucket, Buckets, Name
-from hf_decentral.engine.gradients import Rates, adjust, mark_trained, trainable
+from hf_decentral.engine.gradients import Rates, adjust, get_trainable, mark_trained
 from hf_decentral.engine.handshake import Wire, renewed
 from hf_decentral.engine.loading import Loads
 from hf_decentral.engine.memories import Memories
@@ -194,7 +194,7 @@ class Gossip(Waiting):
         buckets = self._buckets if self._buckets is not None else self._fitting()
         with self._failing():
             if self.plan.method.informed and self.loss is not None:
-                self.loss = consensus.mean_inside(self.loss, self.transport)
+                self.loss = consensus.average_over_shards(self.loss, self.transport)
             for number, bucket in enumerate(buckets if self.gave_up is None else ()):
                 self._begin(bucket, number, step)
             self._schedule.look([bucket.x for bucket in buckets], step, [bucket.copies for bucket in buckets])
@@ -275,17 +275,17 @@ class Gossip(Waiting):
         Workers agree when buckets are made and whenever parameters came or went (a new group, a frozen
         layer), which they must do together; see :func:`renewed`.
         """
-        params = trainable(self.optimizer)
+        params = get_trainable(self.optimizer)
         if self._buckets is None or not self._buckets.fits(params):
-            self.mark()
-            params = trainable(self.optimizer)
+            self.apply_rules()
+            params = get_trainable(self.optimizer)
             if self._buckets is not None:
                 self.discard()  # what travels for several steps belongs to the old buckets
             self._buckets = renewed(params, self._buckets, self._equal, self._memories, self._wire)
-            self.know(params)
+            self.mark_synchronized(params)
         return self._buckets
 
-    def mark(self) -> None:
+    def apply_rules(self) -> None:
         """Let parameters and buffers know their rules, also those that a module has made since."""
         if self.named is not None:
             reshard(self._shared)  # or its parameters are not those of the optimizer
@@ -303,7 +303,7 @@ class Gossip(Waiting):
         return consensus.averaged(model)
 
     @torch.no_grad()
-    def unite(self, model: nn.Module | None = None) -> None:
+    def average_parameters(self, model: nn.Module | None = None) -> None:
         """Give every worker the mean of all, for good: parameters, and what else a model has. Collective."""
         if self._alone:
             return
@@ -315,7 +315,7 @@ class Gossip(Waiting):
             for bucket in buckets:
                 bucket.put(self.transport.average_(bucket.values()))
             if model is not None:
-                consensus.unite(model, self.transport)
+                consensus.average_diverged(model, self.transport)
             self._memories.begin_anew(buckets)
             self._loads = Loads()
 
@@ -328,7 +328,7 @@ class Gossip(Waiting):
             return self._fitting()
 
     @contextmanager
-    def away(self) -> Iterator[None]:
+    def suspend(self) -> Iterator[None]:
         """While the parameters are not this worker's own, no step may be taken."""
         before, self._away = self._away, True
         try:
@@ -384,7 +384,7 @@ class Gossip(Waiting):
                 "step the optimizer that was decentralized last, or give each its own parameters",
             )
 
-    def know(self, params: list[Tensor]) -> None:
+    def mark_synchronized(self, params: list[Tensor]) -> None:
         """Remember which parameters the workers have agreed on and made equal."""
         self._equal.update((id(p), p) for p in params)
 
@@ -393,7 +393,7 @@ class Gossip(Waiting):
         """The parameters that are exchanged here."""
         if self._alone:
             return []
-        return trainable(self.optimizer) if self._buckets is None else self._buckets.params
+        return get_trainable(self.optimizer) if self._buckets is None else self._buckets.params
 
     def owns(self, params: set[int]) -> bool:
         """True where one of these parameters (by ``id``) is exchanged here."""
@@ -409,7 +409,7 @@ class Gossip(Waiting):
         """Make the optimizer an ordinary one again, which averages with nobody.
 
         What is under way is still brought into the parameters, unless it travels for several steps. Call
-        :meth:`unite` before, on every worker, if all shall go on from the mean.
+        :meth:`average_parameters` before, on every worker, if all shall go on from the mean.
         """
         if self.lost is None:
             self.combine()
@@ -420,7 +420,7 @@ class Gossip(Waiting):
 
     # ---- checkpoints ----
 
-    def state(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """What a checkpoint must hold for the rounds to go on where they were; read on one worker alone."""
         combined = self._phase is Phase.COMBINED
         under_way = dict(self._loaded)
@@ -432,19 +432,21 @@ class Gossip(Waiting):
         return {
             "step": self.step,
             "combined": combined,
-            "schedule": self._schedule.state(self.step, combined),
+            "schedule": self._schedule.state_dict(self.step, combined),
             "topology": self.plan.topology.name,
             "averaging": self.plan.averaging,
             "bucket_mb": self.plan.bucket_mb,
             "delay": self.plan.delay,
-            "states": self._memories.state() if self.gave_up is None else None,  # neighbours may disagree
+            "states": self._memories.state_dict()
+            if self.gave_up is None
+            else None,  # neighbours may disagree
             "under_way": under_way,
             "skipped": self.skipped,
             **({"replaced": replaced} if (replaced := self._loads.replaced()) else {}),
         }
 
-    def load(self, state: dict[str, Any]) -> None:
-        """Go on where :meth:`state` was taken: the round is begun again at the next step.
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Go on where :meth:`state_dict` was taken: the round is begun again at the next step.
 
         Raises:
             MismatchError: it was taken with other settings.
@@ -464,8 +466,8 @@ class Gossip(Waiting):
         self.skipped = int(state.get("skipped", 0))
         self._loaded = {int(k): {**saved, "sent": saved["sent"].clone()} for k, saved in under_way.items()}
         self._loads = Loads(list(state.get("replaced", ())))
-        self._schedule.load(state.get("schedule", {}))
-        self._memories.load(state.get("states"))
+        self._schedule.load_state_dict(state.get("schedule", {}))
+        self._memories.load_state_dict(state.get("states"))
         if self._memories.anew:
             self._buckets = None  # new ones begin from the mean of all
         elif self._buckets is not None:

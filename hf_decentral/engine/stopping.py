@@ -9,7 +9,7 @@ _is_signalled: Callable[[], bool] | None = None
 _saving = False
 
 
-def watch(is_signalled: Callable[[], bool] | None) -> None:
+def set_signal_probe(is_signalled: Callable[[], bool] | None) -> None:
     """Set the function that says whether this process knows of a signal; None removes it."""
     global _is_signalled
     _is_signalled = is_signalled
@@ -31,7 +31,7 @@ def is_saving() -> bool:
 
 
 @contextmanager
-def saving() -> Iterator[None]:
+def final_save() -> Iterator[None]:
     """Make :func:`is_saving` true."""
     global _saving
     _saving = True

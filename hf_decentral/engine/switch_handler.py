@@ -44,7 +44,9 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
 
     def _gate(self, model: DistributedDataParallel) -> Callable[[], bool]:
         begins, active, params = self._begins, self._active, {id(p) for p in model.parameters()}
-        return lambda: any(h.step >= begins and (h in active or h.owns(params)) for h in consensus.alive())
+        return lambda: any(
+            h.step >= begins and (h in active or h.owns(params)) for h in consensus.list_handles()
+        )
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Decentralize an optimizer until the switch."""
@@ -53,10 +55,10 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
 
     def _decentralize(self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]) -> None:
         hosts = self.hosts()
-        rounds = then_idle(options["topology"], self._begins, self.config.workers, hosts)
+        rounds = build_gossip_phase(options["topology"], self._begins, self.config.workers, hosts)
         phase = {"topology": rounds, "hosts": hosts, "averaging": for_gossip(options["averaging"])}
         super()._decentralize(optimizer, model, options | phase)
-        unite_at(self._begins, optimizer, model)
+        average_at_step(self._begins, optimizer, model)
 
     @_disable_dynamo
     def _count(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
@@ -86,13 +88,13 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
         super().load_state_dict(state)
 
 
-def then_idle(first: str, begins: int, workers: int, hosts: Hosts = None) -> Topology:
+def build_gossip_phase(first: str, begins: int, workers: int, hosts: Hosts = None) -> Topology:
     """Return the topology ``first`` for ``begins`` steps, and no exchanges afterwards."""
     idle = Topology.cycle("allreduce", [Round.identity(workers)])
     return topology.then(topology.build(first, workers, hosts), begins, idle)
 
 
-def unite_at(step: int, optimizer: Optimizer, model: nn.Module) -> None:
+def average_at_step(step: int, optimizer: Optimizer, model: nn.Module) -> None:
     """Make a decentralized optimizer's weights and state equal on all workers at the end of a step."""
     handle, due = gossip(optimizer), False
 
@@ -104,8 +106,8 @@ def unite_at(step: int, optimizer: Optimizer, model: nn.Module) -> None:
     @_disable_dynamo
     def after(*_: Any) -> None:
         if due and handle.step == step:  # the count advances only after the outermost of nested steps
-            handle.unite(model)
-            consensus.unite_moments(optimizer, handle.transport)
+            handle.average_parameters(model)
+            consensus.average_moments(optimizer, handle.transport)
 
     optimizer.register_step_pre_hook(before)
     optimizer.register_step_post_hook(after)

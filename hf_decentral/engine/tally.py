@@ -14,8 +14,8 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.engine.bucket import local
-from hf_decentral.engine.gradients import trainable
+from hf_decentral.engine.bucket import to_local
+from hf_decentral.engine.gradients import get_trainable
 from hf_decentral.transport.link_test import Link
 
 _RECENT_STEPS = 256
@@ -102,7 +102,9 @@ class Tally:
         def after(optimizer: Optimizer, *_: Any) -> None:
             if self._stepping and (alive := reader()):  # only once if step() calls that of a base class
                 self._stepping, counters = False, alive()
-                self._ddp_bytes += counters.ddp_share * sum(local(p).nbytes for p in trainable(optimizer))
+                self._ddp_bytes += counters.ddp_share * sum(
+                    to_local(p).nbytes for p in get_trainable(optimizer)
+                )
                 self._leader = self._leader or id(optimizer)
                 if self._leader == id(optimizer):
                     self._add_step(time.perf_counter(), counters)

@@ -83,6 +83,6 @@ class Waiting:
             if stopping.is_watched() and any(b.begun is not None for b in due) and self.may_give_up:
                 self.waiting_since = time.monotonic()
                 try:  # in the background, since nothing wakes a thread that waits inside gloo
-                    cast(Processes, self.transport).behind(finish, due[0].x)()
+                    cast(Processes, self.transport).run_in_background(finish, due[0].x)()
                 finally:
                     self.waiting_since = None

@@ -104,9 +104,9 @@ def _read_stored_flags() -> list[str]:
 def _uses_allreduce(kind: type, given: Any) -> bool:
     """Whether flags, recipe, environment and launch file together select All-Reduce."""
     if hasattr(kind, "set_optimizer"):  # a Trainer's default topology depends on its optimizer
-        from hf_decentral.trainer.arguments import settle  # heavy
+        from hf_decentral.trainer.arguments import resolve_arguments  # heavy
 
-        return settle(given).topology == ALLREDUCE
+        return resolve_arguments(given).topology == ALLREDUCE
     return resolve_settings(read_flags(given)).topology == ALLREDUCE
 
 

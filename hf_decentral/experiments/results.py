@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hf_decentral.errors import DataError
-from hf_decentral.files import plain
+from hf_decentral.files import to_jsonable
 
 
 class Finished(NamedTuple):
@@ -88,11 +88,11 @@ def read_run(folder: Path, label: str | None = None) -> Finished:
     """
     try:
         summary = dict(json.loads((folder / "summary.json").read_text(encoding="utf-8")))
-        run = Finished(label or folder.name, plain(summary), [])
+        run = Finished(label or folder.name, to_jsonable(summary), [])
         log = folder / "metrics.jsonl"
         if log.exists() or run.task != "translation":  # translation runs of earlier releases have none
             lines = log.read_text(encoding="utf-8").splitlines()
-            run.metrics.extend(plain(dict(json.loads(line))) for line in lines if line.strip())
+            run.metrics.extend(to_jsonable(dict(json.loads(line))) for line in lines if line.strip())
         return run
     except (OSError, ValueError, TypeError) as error:
         raise DataError(

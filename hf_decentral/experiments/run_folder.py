@@ -12,13 +12,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from hf_decentral import files
-from hf_decentral.checkpoint.folder import (
-    agreed,
-    delete_oldest,
-    is_complete,
-    last_common,
-    numbered,
-)
+from hf_decentral.checkpoint.folder import delete_oldest, is_complete, last_common, numbered, run_on_all_ranks
 from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
@@ -66,7 +60,7 @@ class RunFolder:
             "give another --output_dir, or see that the folder can be made",
         )
         try:
-            agreed(plugin.handler.gather, lambda: self._begin(settings, resume, fixed), refusal)
+            run_on_all_ranks(plugin.handler.gather, lambda: self._begin(settings, resume, fixed), refusal)
         except CheckpointError as error:
             if isinstance(error.__cause__, CheckpointError):
                 raise error.__cause__ from None  # this worker's own words are clearer
@@ -179,7 +173,7 @@ class RunFolder:
 
     def write(self, name: str, content: Mapping[str, Any]) -> None:
         """Write a small JSON file, whole or not at all. Numbers that are not finite become null."""
-        files.write_json(self.output / name, files.plain(content))
+        files.write_json(self.output / name, files.to_jsonable(content))
 
 
 def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:
@@ -219,7 +213,7 @@ def truncate_metrics(folder: Path, step: int) -> dict[str, Any]:
 def append_metrics(folder: Path, line: Mapping[str, Any]) -> None:
     """Add a line to metrics.jsonl. Numbers that are not finite become null."""
     with (folder / "metrics.jsonl").open("a", encoding="utf-8") as file:
-        file.write(json.dumps(files.plain(line), allow_nan=False) + "\n")
+        file.write(json.dumps(files.to_jsonable(line), allow_nan=False) + "\n")
 
 
 def _step_of(line: str) -> float:

@@ -46,7 +46,7 @@ class RunLength:
         """Yield the number of each step, as ``plugin.steps`` does. Call :meth:`update` after each."""
         for step in plugin.steps(self.total if self._seconds is None else sys.maxsize, start, same):
             if step >= self.total:
-                plugin.unite()
+                plugin.average_parameters()
                 return
             yield step
 

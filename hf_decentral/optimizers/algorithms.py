@@ -39,7 +39,7 @@ class Algorithm:
         return self.name or self.summary
 
     @property
-    def chooses(self) -> bool:
+    def takes_any_topology(self) -> bool:
         """Whether it runs on whatever topology is asked for."""
         return "{topology}" in self.topology
 
@@ -55,7 +55,7 @@ class Algorithm:
             if _word(self.averaging) == "blend":
                 expected = f"none: {self} averages one fragment in every step"
                 raise out_of_range("period", period, expected, f"write averaging='blend({period})'")
-            own = not self.chooses
+            own = not self.takes_any_topology
             raise no_period(str(self), self.topology if own else "...", period, own)
         return replace(self, period=period)
 
@@ -85,7 +85,7 @@ class Algorithm:
         """The name of the topology with which ``decentralize`` is to be called."""
         return self.topology.format(topology=topology, period=self.period)
 
-    def how(self, topology: str) -> dict[str, Any]:
+    def to_arguments(self, topology: str) -> dict[str, Any]:
         """The arguments of ``decentralize()``."""
         return {
             "topology": self.rounds(topology),

@@ -55,12 +55,12 @@ def names() -> list[str]:
     return [name for key, row in OPTIMIZERS.items() for name in (key, *row.aliases)]
 
 
-def settings_of(name: str) -> frozenset[str]:
+def list_settings(name: str) -> frozenset[str]:
     """The settings that an optimizer takes, for example ``{"lr", "betas", …}``."""
-    return frozenset(inspect.signature(row(name).make).parameters) - {"params"}
+    return frozenset(inspect.signature(get_row(name).make).parameters) - {"params"}
 
 
-def row(name: str) -> Row:
+def get_row(name: str) -> Row:
     """The row of an optimizer, by its name or another one of it."""
     return OPTIMIZERS[_key(name)]
 
@@ -68,10 +68,10 @@ def row(name: str) -> Row:
 def check_settings(name: str, given: dict[str, Any]) -> None:
     """See that an optimizer has these settings."""
     key = _key(name)
-    known = settings_of(key)
+    known = list_settings(key)
     for setting, value in given.items():
         if setting in WINDOW and setting not in known:
-            with_window = [other for other in OPTIMIZERS if setting in settings_of(other)]
+            with_window = [other for other in OPTIMIZERS if setting in list_settings(other)]
             raise SettingsError(
                 f"{setting} is {value!r} for {key}",
                 f"{key} commits its moments at every step and has no window",

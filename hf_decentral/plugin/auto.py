@@ -22,12 +22,12 @@ from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto, replace_auto
 from hf_decentral.engine.attach import replan, restore
-from hf_decentral.engine.consensus import alive
-from hf_decentral.engine.handshake import together
+from hf_decentral.engine.consensus import list_handles
+from hf_decentral.engine.handshake import build_on_all_ranks
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, wrong_checkpoint
 from hf_decentral.log import show
-from hf_decentral.plugin.trial import LEAST, TRIAL, Among, Trial, idle, measure
+from hf_decentral.plugin.trial import LEAST, TRIAL, Among, Trial, build_idle_topology, measure_cluster
 from hf_decentral.timing import choose
 from hf_decentral.timing.assumed import is_measured
 from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
@@ -69,11 +69,11 @@ class Auto:
                 why += f", and nothing is written to {settings.write_cluster}"
             self._choose(Chosen(self._name(_ALONE), settings.averaging, why))
 
-    def how(self) -> dict[str, Any]:
+    def to_arguments(self) -> dict[str, Any]:
         """Topology and averaging for ``decentralize()``."""
         if self.chosen is not None:
             return {"topology": self.chosen.topology, "averaging": self.chosen.averaging}
-        return {"topology": idle(self._settings.topology, self._workers), "averaging": PLAIN}
+        return {"topology": build_idle_topology(self._settings.topology, self._workers), "averaging": PLAIN}
 
     def watch(self, optimizer: Optimizer, model: nn.Module | None, largest: int) -> None:
         """Time the steps of a decentralized optimizer, or choose at once by the file. Collective then.
@@ -84,7 +84,9 @@ class Auto:
             SettingsError: settings that no topology goes with, or a file of another cluster or model.
         """
         self._largest = largest
-        self._trials = [trial for trial in self._trials if trial.handle in alive()]  # others were replaced
+        self._trials = [
+            trial for trial in self._trials if trial.handle in list_handles()
+        ]  # others were replaced
         trial = Trial(optimizer, model, self._after)
         self._trials.append(trial)
         if not trial.on:
@@ -100,12 +102,12 @@ class Auto:
         self._past += [weakref.ref(trial) for trial in self._trials if not trial.on]
         self._trials = [trial for trial in self._trials if trial.on]
 
-    def fits(self, topology: str) -> bool:
+    def accepts_topology(self, topology: str) -> bool:
         """Whether a checkpoint of that topology may be one of this run."""
         pattern = re.escape(self._settings.topology).replace(AUTO, ".+")
         return topology != ALLREDUCE and re.fullmatch(pattern, topology) is not None
 
-    def resume(self, optimizers: Sequence[Optimizer], states: Sequence[State], same: bool) -> None:
+    def restore_choice(self, optimizers: Sequence[Optimizer], states: Sequence[State], same: bool) -> None:
         """Take the choice from a checkpoint whose states are loaded next. Collective.
 
         Args:
@@ -137,7 +139,7 @@ class Auto:
             return plans
 
         wire = self._trials[0].handle.transport
-        together(wire, make, lambda plans: (("the plan of the checkpoint", str(plans)),))
+        build_on_all_ranks(wire, make, lambda plans: (("the plan of the checkpoint", str(plans)),))
         self.chosen = None
         if known is not None:
             self._choose(Chosen(*known, "as the checkpoint has it"))
@@ -151,7 +153,7 @@ class Auto:
         if not is_auto(topology):
             restore(trial.handle, topology, averaging, hosts=self._find(trial))
             return
-        restore(trial.handle, idle(self._settings.topology, self._workers), PLAIN)
+        restore(trial.handle, build_idle_topology(self._settings.topology, self._workers), PLAIN)
         if self.chosen is None and self._settings.cluster is not None:
             self._from_file(trial)
         elif self.chosen is None:
@@ -177,7 +179,9 @@ class Auto:
         writes = self._settings.write_cluster is not None
         if writes:
             methods = METHODS  # who reads the file may choose among all
-        described = measure(trial, hosts, [name for name in methods if name in METHODS], gradients=writes)
+        described = measure_cluster(
+            trial, hosts, [name for name in methods if name in METHODS], gradients=writes
+        )
 
         def make() -> Chosen | None:
             if wire.local[0] != 0:
@@ -191,7 +195,7 @@ class Auto:
                 why = f"nothing could be measured ({' '.join(str(error).split())})"
                 return Chosen(usual if usual in names else names[0], self._settings.averaging, why)
 
-        self._choose(wire.gather(together(wire, make, lambda choice: ()))[0])
+        self._choose(wire.gather(build_on_all_ranks(wire, make, lambda choice: ()))[0])
 
     def _write(self, measured: Measured) -> None:
         """Write what was measured, if asked to; a run does not end because it cannot."""
@@ -229,7 +233,9 @@ class Auto:
                 )
             return self._best(measured, trial)
 
-        choice = together(wire, make, lambda choice: (("the choice by the cluster file", str(choice)),))
+        choice = build_on_all_ranks(
+            wire, make, lambda choice: (("the choice by the cluster file", str(choice)),)
+        )
         self._choose(choice)
         # Without a mean before it: all workers are equal at the beginning.
         restore(trial.handle, choice.topology, choice.averaging, hosts=hosts)

@@ -14,7 +14,7 @@ from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.gossip import ElasticGossip
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.lighthouse import require_torchft
-from hf_decentral.engine.handler import SyncConfig, counted
+from hf_decentral.engine.handler import SyncConfig, describe_workers
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.log import warn_once
 from hf_decentral.network import JOIN_TIMEOUT
@@ -77,7 +77,9 @@ class ElasticReport(RunReport):
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         run, slots = self._settings, self._settings.slots or 1
         how = describe_strategy(run.strategy, several_hosts=slots > 1)
-        sentence = f"up to {slots} host{'s' * (slots != 1)} with {counted(workers, processes)} each {how}"
+        sentence = (
+            f"up to {slots} host{'s' * (slots != 1)} with {describe_workers(workers, processes)} each {how}"
+        )
         return format_start_line(
             f"{sentence}. This is slot {run.slot} of the lighthouse at {run.lighthouse}", run
         )

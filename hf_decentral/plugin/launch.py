@@ -39,7 +39,7 @@ def gpu_shortage() -> str:
     )
 
 
-def warn(accelerator: Accelerator, topology: str | None) -> None:
+def warn_if_ineffective(accelerator: Accelerator, topology: str | None) -> None:
     """Say what was asked for and has no effect where workers average with neighbours.
 
     Args:

@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from hf_decentral.engine import stopping
-from hf_decentral.engine.bucket import copies, local
-from hf_decentral.engine.gradients import params_of
+from hf_decentral.engine.bucket import count_copies, to_local
+from hf_decentral.engine.gradients import get_params
 from hf_decentral.engine.schedule import WIDTH, Sketcher
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.transport.stopwatch import now
+from hf_decentral.transport.stopwatch import read_clock
 
 
 class Meter:
@@ -34,7 +34,7 @@ class Meter:
 
     def start(self, step: int) -> None:
         """Start the clock; ``step`` is the number of steps taken so far."""
-        self._began, self._step = now(self._plugin.accelerator.device), step
+        self._began, self._step = read_clock(self._plugin.accelerator.device), step
         self._waited_at_start = self._plugin.waited_seconds
 
     def lap(self, step: int) -> None:
@@ -53,9 +53,9 @@ class Meter:
         self.lap(step)
 
     def count_mean(self, model: nn.Module) -> None:
-        """Count the bytes of ``plugin.unite()``, which the plugin leaves out, as a ring All-Reduce."""
+        """Count ``plugin.average_parameters()``, which the plugin leaves out, as a ring All-Reduce."""
         size, workers = (
-            sum(local(p).nbytes for p in model.parameters() if p.requires_grad),
+            sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad),
             self._plugin.workers,
         )
         self._extra_bytes += 2 * (workers - 1) / workers * size
@@ -100,9 +100,14 @@ def estimate_distance(plugin: DecentralizedPlugin) -> float:
         return 0.0
     transport, sketcher = handles[0].transport, Sketcher()
     sketch = torch.zeros((1, WIDTH), dtype=torch.float64, device=plugin.accelerator.device)
-    params = (p for optimizer in plugin.handler.optimizers for p in params_of(optimizer))
+    params = (p for optimizer in plugin.handler.optimizers for p in get_params(optimizer))
     for number, p in enumerate(dict.fromkeys(params)):
         if p.requires_grad:
-            sketcher.add(local(p).flatten()[None], number, sketch, copies(p, len(transport.mates)) ** -0.5)
+            sketcher.add(
+                to_local(p).flatten()[None],
+                number,
+                sketch,
+                count_copies(p, len(transport.shard_group)) ** -0.5,
+            )
     squared = (sketch - transport.average_(sketch.clone())).square().sum(1, keepdim=True)
-    return float(sum(transport.inside(float(transport.average_(squared)))) ** 0.5)
+    return float(sum(transport.gather_shards(float(transport.average_(squared)))) ** 0.5)

@@ -148,14 +148,16 @@ class DecentralizedPlugin:
 
             self.auto = Auto(self.settings, self.workers, accelerator.is_main_process)
             self.auto.on_choice = self._handler.tally.restart  # the first steps only measure
-        Wrapping(accelerator, self._handler, self.unite, self.check_agreement, self.auto, self.report)
+        Wrapping(
+            accelerator, self._handler, self.average_parameters, self.check_agreement, self.auto, self.report
+        )
         if self.axis is not None or not launch.is_sharded(accelerator):
             accelerator.save_state = partial(save_state, self)
             accelerator.load_state = partial(load_state, self)
         self._preemption = LoopPreemption(accelerator)
         if accelerator.is_main_process and self.handler.replicas_differ:
             asked_for = self._given is not None or self.settings.is_given("topology")
-            launch.warn(accelerator, self.topology if asked_for else None)
+            launch.warn_if_ineffective(accelerator, self.topology if asked_for else None)
 
     def _make_handler(self, accelerator: Accelerator) -> tuple[SyncHandler, type[RunReport]]:
         run, processes, strategy = self.settings, accelerator.num_processes, self._strategy
@@ -218,7 +220,7 @@ class DecentralizedPlugin:
     def _gossip_options(self) -> dict[str, Any]:
         run = self.settings
         topology = self._given or run.strategy.gossip_topology
-        chosen = self.auto.how() if self.auto is not None else {}
+        chosen = self.auto.to_arguments() if self.auto is not None else {}
         return {"topology": topology, "order": run.order, "delay": run.delay, **chosen}
 
     @property
@@ -256,11 +258,11 @@ class DecentralizedPlugin:
         chosen = self.auto.chosen if self.auto is not None else None
         return self.settings.averaging if chosen is None else chosen.averaging
 
-    def fits(self, topology: str) -> bool:
+    def accepts_topology(self, topology: str) -> bool:
         """Whether a checkpoint of a run on that topology may be one of this run."""
-        return self.auto.fits(topology) if self.auto is not None else topology == self.topology
+        return self.auto.accepts_topology(topology) if self.auto is not None else topology == self.topology
 
-    def resume(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
+    def restore_choice(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
         """Before the states of the optimizers are loaded: take what was chosen from them. Collective.
 
         Args:
@@ -269,7 +271,7 @@ class DecentralizedPlugin:
         """
         if self.auto is not None:
             own = [prepared.optimizer for prepared in self.accelerator._optimizers]
-            self.auto.resume(own, [state.get(STATE_KEY, {}) for state in optimizers], same)
+            self.auto.restore_choice(own, [state.get(STATE_KEY, {}) for state in optimizers], same)
 
     @property
     def gossips(self) -> bool:
@@ -320,7 +322,7 @@ class DecentralizedPlugin:
         name, algorithm = name or self.default_optimizer, self.settings.build_algorithm()
         if algorithm is not None and name == algorithm.optimizer:
             settings = {"lr": algorithm.lr, **algorithm.settings, **settings}
-        known = table.settings_of(name)
+        known = table.list_settings(name)
         for setting in table.WINDOW:
             if setting in known and settings.get(setting) is None:
                 settings[setting] = getattr(self.settings, setting)
@@ -336,7 +338,7 @@ class DecentralizedPlugin:
         Raises:
             ParameterError: this model was not prepared.
         """
-        prepared = self.trains(model) or model in self.accelerator._models
+        prepared = self.exchanges_parameters(model) or model in self.accelerator._models
         if self.handler.replicas_differ and self.workers > 1 and not prepared:
             raise ParameterError(
                 "this model was not prepared",
@@ -346,7 +348,7 @@ class DecentralizedPlugin:
         with self.handler.averaged(model):
             yield model
 
-    def unite(self) -> None:
+    def average_parameters(self) -> None:
         """Give every worker the mean of all workers, for good. Collective.
 
         What :meth:`averaged` lends to a model, its prepared models keep: for scripts that save or use a
@@ -354,12 +356,12 @@ class DecentralizedPlugin:
         """
         self.handler.average_parameters(nn.ModuleList(self.accelerator._models))
 
-    def apart(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
+    def find_diverged(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
         """What differs between the workers of a model though no optimizer exchanges it, as a teacher that
         follows its student; with ``whole``, what optimizers exchange too. Collective."""
         return self.handler.find_diverged(model, whole)
 
-    def trains(self, model: nn.Module) -> bool:
+    def exchanges_parameters(self, model: nn.Module) -> bool:
         """True where a prepared optimizer exchanges parameters of this model."""
         return self.handler.exchanges(model)
 
@@ -423,7 +425,7 @@ class DecentralizedPlugin:
         objects = collect_loop_state(self.accelerator, self.progress.seeds)
         steps = self.handler.iterate_steps(start, total, objects, same or {})
         yield from self.progress.count(steps, [held.optimizer for held in self.accelerator._optimizers])
-        self.unite()
+        self.average_parameters()
 
     def batches(
         self, loader: Any, total: int, start: int | None = None, same: Mapping[str, object] | None = None
@@ -449,7 +451,7 @@ class DecentralizedPlugin:
         Raises:
             Preempted: a SystemExit with status 143 (130 after Ctrl-C), once the checkpoint is complete.
         """
-        with self.naming():
+        with self.translate_errors():
             self._preemption.check(save)
         self.handler.save_on_signal = self._preemption.saver(save)
 
@@ -469,6 +471,6 @@ class DecentralizedPlugin:
         """
         return self.handler.mean(float(value))
 
-    def naming(self) -> AbstractContextManager[None]:
+    def translate_errors(self) -> AbstractContextManager[None]:
         """Return a context that turns errors of torch.distributed into a PeerLost that names the worker."""
-        return self.handler.naming()
+        return self.handler.translate_errors()

@@ -27,14 +27,14 @@ from torch._C._distributed_c10d import PrefixStore
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.config.settings import Settings
-from hf_decentral.engine.bucket import local
+from hf_decentral.engine.bucket import to_local
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.tally import Totals
 from hf_decentral.log import show
 from hf_decentral.plugin.figures import RunSummary, compute_figures, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link
-from hf_decentral.transport.processes import carried_from, numbered, place
+from hf_decentral.transport.processes import get_comm_device, locate_process, number_hosts
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
@@ -82,11 +82,11 @@ class RunReport:
             _unfinished[self] = None
 
     def _begin(self, handler: SyncHandler, model: nn.Module, device: torch.device, sharding: str) -> None:
-        size = sum(local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
-        everybody = handler.gather((place(), size, uuid.uuid4().hex))
+        size = sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
+        everybody = handler.gather((locate_process(), size, uuid.uuid4().hex))
         places = [own[0] for own in everybody]
         workers, devices = handler.config.workers, len(places) // handler.config.workers
-        hosts = list(handler.config.hosts or numbered(places[::devices]))
+        hosts = list(handler.config.hosts or number_hosts(places[::devices]))
         self._rank = dist.get_rank() if len(places) > 1 else 0
         if self._rank == 0:
             show(self._describe_run(workers, len(places), len(set(hosts)), sharding))
@@ -115,8 +115,8 @@ class RunReport:
         self._tally.ring_leaves = (self._rank // devices + 1) % workers in self._tally.remote
         handler.stopwatch.on_gpu = device.type == "cuda"
         if self._unit == "host":
-            with handler.naming():
-                self._tally.link = measure_link(_average_, len(places), max(sizes), carried_from(device))
+            with handler.translate_errors():
+                self._tally.link = measure_link(_average_, len(places), max(sizes), get_comm_device(device))
 
     @property
     def hosts(self) -> int:

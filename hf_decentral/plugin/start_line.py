@@ -5,7 +5,7 @@ from __future__ import annotations
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import Strategy
-from hf_decentral.engine.handler import counted
+from hf_decentral.engine.handler import describe_workers
 
 PREFIX = "hf-decentral:"
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
@@ -17,7 +17,7 @@ def describe_run(run: Settings, workers: int, processes: int, hosts: int, shardi
     Args:
         sharding: what shards one model over all processes, such as ``FSDP``.
     """
-    who = counted(workers, processes)
+    who = describe_workers(workers, processes)
     if workers == 1:
         return format_start_line(f"{who} trains alone", run)
     how = describe_strategy(run.strategy, hosts > 1)

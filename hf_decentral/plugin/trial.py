@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.config.strategy import is_auto
 from hf_decentral.engine import Gossip, gossip
-from hf_decentral.engine.gradients import trained_bytes
+from hf_decentral.engine.gradients import count_trained_bytes
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.timing.codec_costs import CodecCosts, codec_costs
@@ -41,7 +41,7 @@ Among = tuple[list[str], list[str] | None]
 """Topologies to choose from, and averaging methods; None: the usual ones."""
 
 
-def idle(name: str, workers: int) -> Topology:
+def build_idle_topology(name: str, workers: int) -> Topology:
     """Nobody talks: the topology of a trial."""
     return Topology.cycle(name, [Round.identity(workers)])
 
@@ -83,7 +83,7 @@ class Trial:
     @property
     def size(self) -> int:
         """Bytes of the trained parameters."""
-        return trained_bytes(self.optimizer)
+        return count_trained_bytes(self.optimizer)
 
     def begin(self, steps: int = TRIAL) -> None:
         """Time so many steps from the next one on."""
@@ -117,7 +117,7 @@ class Trial:
         self._call(self)
 
 
-def measure(
+def measure_cluster(
     trial: Trial, hosts: tuple[int, ...], methods: Sequence[str], gradients: bool = False
 ) -> Callable[[], Measured]:
     """Probe the links, time the codes of these averaging methods, and gather all steps' times. Collective.

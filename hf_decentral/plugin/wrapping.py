@@ -22,13 +22,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hf_decentral.checkpoint.snapshot import own_memory, whole_state
+from hf_decentral.checkpoint.snapshot import clone_state_dict, full_state_dict
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import Gossip, consensus, gossip
-from hf_decentral.engine.all_reduce import bucket_mb
-from hf_decentral.engine.gossip_handler import trained_by
-from hf_decentral.engine.gradient_handler import AllReduceHandler, codes_pay
-from hf_decentral.engine.gradients import trained_bytes
+from hf_decentral.engine.all_reduce import suggest_bucket_mb
+from hf_decentral.engine.gossip_handler import find_trained_models
+from hf_decentral.engine.gradient_handler import AllReduceHandler, should_quantize
+from hf_decentral.engine.gradients import count_trained_bytes
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.hooks import find_step_frame
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
@@ -46,7 +46,7 @@ class Wrapping:
     prepared, but trains a prepared model, joins at its first step.
 
     Args:
-        unite: gives every worker the mean of all.
+        average_parameters: gives every worker the mean of all.
         agree: raises unless all workers have the same settings.
         auto: chooses the topology, if it is ``"auto"``.
         report: starts with the first model, and finishes with the training.
@@ -179,8 +179,8 @@ class Wrapping:
             return False
         if self._auto is not None:
             others = (prepared.optimizer for prepared in self._accelerator._optimizers)
-            largest = max(map(trained_bytes, (optimizer, *others)))
-            self._auto.watch(optimizer, trained_by(optimizer, models)[0], largest)
+            largest = max(map(count_trained_bytes, (optimizer, *others)))
+            self._auto.watch(optimizer, find_trained_models(optimizer, models)[0], largest)
         return True
 
     def _report_overflows(self, prepared: AcceleratedOptimizer) -> None:
@@ -208,10 +208,10 @@ class Wrapping:
                 "the optimizer gossips from prepare() on, and needs its model there",
                 "pass both to one call: model, optimizer = accelerator.prepare(model, optimizer)",
             )
-        models = trained_by(optimizer, self._accelerator._models)
+        models = find_trained_models(optimizer, self._accelerator._models)
         if models and self._handler.config.workers > 1:
             # Equal, unless a checkpoint was loaded: then all go on from the mean.
-            consensus.unite(nn.ModuleList(models), self._handler.transport)
+            consensus.average_diverged(nn.ModuleList(models), self._handler.transport)
         self._join(optimizer)
 
     def _free_memory(self, *objects: Any) -> Any:
@@ -230,9 +230,9 @@ class Wrapping:
         average = self._average if average is None else average
         plain = self._accelerator.unwrap_model(model, keep_torch_compile=False) if unwrap else model
         if not (average and self._handler.exchanges(model)):
-            return whole_state(plain, self._accelerator.is_local_main_process)
+            return full_state_dict(plain, self._accelerator.is_local_main_process)
         with self._handler.averaged(model):
-            return own_memory(whole_state(plain, self._accelerator.is_local_main_process))
+            return clone_state_dict(full_state_dict(plain, self._accelerator.is_local_main_process))
 
     def _save_model(
         self, model: nn.Module, save_directory: Any, *args: Any, average: bool = True, **kwargs: Any
@@ -271,12 +271,14 @@ class Wrapping:
 def choose_bucket_mb(handler: SyncHandler, model: nn.Module) -> float | None:
     """Return DDP's ``bucket_cap_mb`` where the user gave none; None keeps torch's own. Collective."""
     config, between_hosts = handler.config, isinstance(handler, AllReduceHandler)
-    if handler.is_stock or (not codes_pay(handler.hosts()) if between_hosts else config.averaging == "plain"):
+    if handler.is_stock or (
+        not should_quantize(handler.hosts()) if between_hosts else config.averaging == "plain"
+    ):
         return None
     # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
     # torch.compile needs 1 MB.
     floor = 0 if between_hosts and config.averaging in QUANTIZED else 1
-    return max(floor, min(config.bucket_mb, bucket_mb(model)))
+    return max(floor, min(config.bucket_mb, suggest_bucket_mb(model)))
 
 
 def ddp_kwargs(

@@ -21,7 +21,7 @@ from hf_decentral.checkpoint.disks import find_writers
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.engine.all_reduce import comm_hook
-from hf_decentral.engine.gossip_handler import trained_by
+from hf_decentral.engine.gossip_handler import find_trained_models
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, check_same, gather_world, loop_without_steps
 from hf_decentral.errors import SettingsError
@@ -127,5 +127,5 @@ class PlainDDP:
         if self._run is None:
             return
         handler = self._run[0]
-        if optimizer not in handler.optimizers and trained_by(optimizer, handler.models):
+        if optimizer not in handler.optimizers and find_trained_models(optimizer, handler.models):
             handler.prepare_optimizer(optimizer, handler.models)

@@ -113,4 +113,4 @@ def _is_close(copy: Copy) -> bool:
 
 
 def _checksums(copy: Copy) -> list[int]:
-    return consensus.checksums([tensor for tensor, _ in copy])
+    return consensus.compute_checksums([tensor for tensor, _ in copy])

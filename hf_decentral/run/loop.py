@@ -83,18 +83,18 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             return True
         return dist.is_initialized() and self._rendezvous.all_arrive(f"{name}/{call_site()}", self._step)
 
-    def unite(self) -> None:
+    def average_parameters(self) -> None:
         """Average the replicas, and record that they are equal. Collective."""
         self._check_evaluation()
         if self._rendezvous is not None:
             self._rendezvous.note_collective()
-        super().unite()
+        super().average_parameters()
         self._average_followers()
         self._equal_at, self._eval_at = self._step, None
 
     def _models_with_followers(self) -> list[nn.Module]:
         whole = self.workers > 1 and self.axis is None
-        return list(filter(self.trains, self.accelerator._models)) if whole else []
+        return list(filter(self.exchanges_parameters, self.accelerator._models)) if whole else []
 
     def note_step(self) -> None:
         """Search for copies of the weights at a model's first step, before the script has updated them."""
@@ -146,7 +146,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             in_use = plugin is self or plugin._step != plugin._superseded_at
             if in_use and plugin._diverged and plugin._evaluating():
                 if plugin._all_arrive("evaluation"):
-                    plugin.unite()
+                    plugin.average_parameters()
                 else:
                     plugin._warn("An evaluation that not all workers joined used")
             plugin._passes.append(new)
@@ -154,15 +154,17 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
 
     def _end_pass(self, ended: Pass, first_step: int) -> None:
         if self._step != first_step and self._diverged and ended.ends_epoch(self._passes):
-            self.unite()
+            self.average_parameters()
 
     def _evaluating(self) -> bool:
-        trained = filter(self.trains, self.accelerator._models)
+        trained = filter(self.exchanges_parameters, self.accelerator._models)
         return not torch.is_grad_enabled() or any(not model.training for model in trained)
 
     def note_eval(self, model: nn.Module) -> None:
         """Record a call of ``model.eval()``, to warn later if no averaging followed it."""
-        if any(model is prepared for prepared in self.accelerator._models) and self.trains(model):
+        if any(model is prepared for prepared in self.accelerator._models) and self.exchanges_parameters(
+            model
+        ):
             self._check_evaluation()
             self._eval_at = self._step if self._diverged else None
 
@@ -170,7 +172,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         """Warn if the script takes the state of a trained module while the replicas differ."""
         if self._quiet_reads or not self._diverged or all(map(self.handler.in_sync, self.handler.optimizers)):
             return
-        if self.trains(module):
+        if self.exchanges_parameters(module):
             self._quiet_reads = True  # once is enough
             self._warn("A state_dict(), save_pretrained(), torch.save() or copy of the model took")
 
@@ -202,7 +204,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         return released
 
     def _get_state_dict(self, get: Callable[..., Any], model: nn.Module, unwrap: bool = True) -> Any:
-        if self._diverged and self.trains(model):
+        if self._diverged and self.exchanges_parameters(model):
             if self._all_arrive("weights"):
                 self._saved_at = self._step
                 return get(model, unwrap, average=True)

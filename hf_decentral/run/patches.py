@@ -24,7 +24,7 @@ from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config import settings
 from hf_decentral.config.sources import default_to_all_reduce, read_launch_settings
-from hf_decentral.engine.consensus import alive
+from hf_decentral.engine.consensus import list_handles
 from hf_decentral.engine.handler import loop_without_steps
 from hf_decentral.errors import CheckpointError
 from hf_decentral.log import warn_once
@@ -114,7 +114,7 @@ class Patches:
 
     def _attach(self, accelerator: Accelerator) -> bool:
         flags = self._flags.apply()
-        if alive() and not self._plugins and not self._has_training_args:
+        if list_handles() and not self._plugins and not self._has_training_args:
             self._check_optim(flags)
             self._checked = False  # the script has called decentralize() itself
             return False

@@ -223,7 +223,7 @@ def arguments_of(setup: Setup) -> dict[str, Any]:
     """The arguments of ``decentralize()``, with the topology as an object."""
     algorithm, topology = setup.algorithm, setup.topology
     if isinstance(topology, str):
-        arguments = algorithm.how(topology)
+        arguments = algorithm.to_arguments(topology)
         rounds = topologies.build(arguments["topology"], setup.workers, setup.hosts, setup.seed)
         return {**arguments, "topology": rounds}
     if algorithm.topology != "{topology}":
@@ -236,7 +236,7 @@ def arguments_of(setup: Setup) -> dict[str, Any]:
     if topology.workers != setup.workers:
         advice = "build the topology for the workers of this run"
         raise out_of_range("topology.workers", topology.workers, f"{setup.workers}, as workers", advice)
-    return {**algorithm.how(topology.name), "topology": topology}
+    return {**algorithm.to_arguments(topology.name), "topology": topology}
 
 
 def _of_members(arguments: dict[str, Any], members: Members) -> Plan:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from hf_decentral.errors import SettingsError, lacking, out_of_range
+from hf_decentral.errors import SettingsError, missing_flag, out_of_range
 from hf_decentral.timing.cluster import Cluster, Law
 from hf_decentral.timing.measured import Measured, Work
 from hf_decentral.timing.units import MODELS
@@ -62,11 +62,11 @@ def assumed(figures: Figures, model: str = "") -> Measured:
     """
     hosts, size = _layout(figures, 1, 1)
     if figures.parameter_bytes is None:
-        raise lacking("--model or --params", "for the bytes that travel")
+        raise missing_flag("--model or --params", "for the bytes that travel")
     if figures.step_seconds is None:
-        raise lacking("--step-seconds", "for what an exchange can hide behind")
+        raise missing_flag("--step-seconds", "for what an exchange can hide behind")
     if hosts > 1 and figures.link is None:
-        raise lacking("--link", "for the bytes between hosts")
+        raise missing_flag("--link", "for the bytes between hosts")
     local = min(_MOST_LOCAL * figures.step_seconds, STEP_PASSES * figures.parameter_bytes / _MEMORY_BYTES)
     cv = 0.05 if figures.step_cv is None else figures.step_cv
     cluster = Cluster(
@@ -171,9 +171,11 @@ def _other_hosts(measured: Measured, figures: Figures, notes: list[str]) -> Meas
     if [size] * hosts == sizes:
         return measured
     if hosts > 1 and len(sizes) == 1 and figures.link is None:
-        raise lacking("--link", "for the bytes between hosts, of which one was measured")
+        raise missing_flag("--link", "for the bytes between hosts, of which one was measured")
     if size > 1 and max(sizes) == 1 and figures.intra_link is None:
-        raise lacking("--intra-link", "for the bytes inside a host, since one worker on each was measured")
+        raise missing_flag(
+            "--intra-link", "for the bytes inside a host, since one worker on each was measured"
+        )
     known = f"{len(sizes)} x {sizes[0]}" if len(set(sizes)) == 1 else ",".join(map(str, sizes))
     notes.append(
         f"{known} workers were measured (hosts x workers of each); {hosts} x {size} are extrapolated"

@@ -22,8 +22,8 @@ from hf_decentral.timing.gradient_costs import bytes_per_number, transformer_sha
 from hf_decentral.timing.measured import Coding, Measured
 from hf_decentral.timing.units import DTYPES
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import sharded
-from hf_decentral.topology.spectrum import mean_sent
+from hf_decentral.topology.shards import find_sharded_rounds
+from hf_decentral.topology.spectrum import count_mean_sent
 from hf_decentral.topology.static import complete
 from hf_decentral.transport import Memory, Pending, Send
 
@@ -274,7 +274,7 @@ def same(topology: Topology) -> Hashable:
     if topology.period is None:
         return topology.name
     rounds = [round.rows if round.groups is None else round.groups for round in topology.rounds()]
-    return (*rounds, bool(sharded(topology)))
+    return (*rounds, bool(find_sharded_rounds(topology)))
 
 
 def pays(topology: Topology, measured: Measured, averaging: str) -> bool:
@@ -289,4 +289,4 @@ def pays(topology: Topology, measured: Measured, averaging: str) -> bool:
     coded = coding(measured, averaging)
     if coded is None:
         return False
-    return coded.payload * mean_sent(topology, talking, coded=True) < mean_sent(topology, talking)
+    return coded.payload * count_mean_sent(topology, talking, coded=True) < count_mean_sent(topology, talking)

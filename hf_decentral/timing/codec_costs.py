@@ -15,7 +15,7 @@ from hf_decentral.averaging import Joined, State
 from hf_decentral.rounds import Round
 from hf_decentral.timing.measured import Coding
 from hf_decentral.transport.combine import Combiner, decoded_sum
-from hf_decentral.transport.stopwatch import now
+from hf_decentral.transport.stopwatch import read_clock
 from hf_decentral.transport.wire import Send
 
 METHODS = ("bf16", "fp16", "int8", "int4")
@@ -126,7 +126,7 @@ def _answer(request: Send) -> Tensor:
 
 def timed(parts: Sequence[Part], seconds: float, device: torch.device) -> list[float]:
     """The medians of what the parts return, done in turn; the first turn does not count."""
-    clock = partial(now, device)
+    clock = partial(read_clock, device)
     for part in parts:
         part(clock)
     took: list[tuple[float, ...]] = []

@@ -12,7 +12,7 @@ import torch
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.low_bit import LowBitQuantizer
 from hf_decentral.codecs.quantizer import Quantizer
-from hf_decentral.codecs.tiles import Piece, cut, piece_size
+from hf_decentral.codecs.tiles import Chunk, choose_chunk_size, split_into_chunks
 from hf_decentral.timing.codec_costs import Part, timed
 from hf_decentral.timing.measured import Coding, Shapes
 
@@ -35,9 +35,11 @@ def transformer_shapes(parameters: float) -> Shapes:
 
 
 @lru_cache(maxsize=256)
-def _pieces(shapes: Shapes, code: str, workers: int, on_cpu: bool) -> list[Piece]:
+def _pieces(shapes: Shapes, code: str, workers: int, on_cpu: bool) -> list[Chunk]:
     named = {str(k): shape for k, shape in enumerate(reversed(shapes))}
-    return cut(named, piece_size(sum(map(math.prod, shapes)), on_cpu), workers, QUANTIZED[code])
+    return split_into_chunks(
+        named, choose_chunk_size(sum(map(math.prod, shapes)), on_cpu), workers, QUANTIZED[code]
+    )
 
 
 def bytes_per_number(shapes: Shapes, code: str, workers: int, on_cpu: bool) -> float:
@@ -73,7 +75,7 @@ def gradient_costs(
     return codings
 
 
-def _round_trip(piece: Piece, device: torch.device) -> Part:
+def _round_trip(piece: Chunk, device: torch.device) -> Part:
     """Return a function that encodes and decodes a piece, with the copies into and out of its tiles."""
     bits = cast(int, piece.bits)
     draw = torch.Generator(device).manual_seed(0)

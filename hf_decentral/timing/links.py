@@ -23,8 +23,8 @@ from hf_decentral.rounds import Round
 from hf_decentral.timing.cluster import Cluster, Vector
 from hf_decentral.timing.units import bits_per_second
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import Shards, sharded
-from hf_decentral.topology.spectrum import sent
+from hf_decentral.topology.shards import Shards, find_sharded_rounds
+from hf_decentral.topology.spectrum import count_sent
 
 Indices = NDArray[np.int64]
 Ways = tuple[tuple[float, float], tuple[float, float]]
@@ -101,7 +101,7 @@ class Links:
 
     def __init__(self, cluster: Cluster, workers: int, topology: Topology | None = None) -> None:
         self._cluster = cluster
-        self._shards = {} if topology is None else sharded(topology)
+        self._shards = {} if topology is None else find_sharded_rounds(topology)
         self._known: dict[tuple[int, bool], tuple[Round, Costs]] = {}
         numbers = range(workers) if cluster.hosts is None else cluster.hosts
         self._host = np.unique(np.asarray(numbers, dtype=np.int64), return_inverse=True)[1]
@@ -151,7 +151,7 @@ class Links:
         priced = [(group, self._ways(group, crossing)) for group in whole]
         pairs = {frozenset(part.inside + part.across): part for part in shards.values()}
         priced += [(part.inside + part.across, (self._by_shards(part),) * 2) for part in pairs.values()]
-        return Costs(np.array(sent(round, coded, shards)), self._messages(rows), _groups(priced))
+        return Costs(np.array(count_sent(round, coded, shards)), self._messages(rows), _groups(priced))
 
     def _messages(self, rows: Sequence[Sequence[int]]) -> Messages:
         counts = np.array([len(row) for row in rows], dtype=np.int64)

@@ -11,7 +11,7 @@ from hf_decentral.errors import SettingsError, TopologyError, nobody_left, out_o
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.combinators import without
-from hf_decentral.topology.custom import reached
+from hf_decentral.topology.custom import find_reachable
 
 Neighbours = Sequence[Sequence[int]]
 """For each worker those with whom it may talk, ascending."""
@@ -37,7 +37,7 @@ def partners(neighbours: Neighbours, split: bool = False) -> list[list[int]]:
     pairs = [
         [j for j in near if j != i and not (split and (i - j) % 2 == 0)] for i, near in enumerate(neighbours)
     ]
-    apart = set(range(len(pairs))) - reached(pairs, 0)
+    apart = set(range(len(pairs))) - find_reachable(pairs, 0)
     if apart:
         odd = ", and with split=True an odd worker averages with even ones only" if split else ""
         raise TopologyError(

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, describe_format
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.errors import lacking, out_of_range
+from hf_decentral.errors import missing_flag, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.timing.assumed import MOST_WORKERS, check_even, laid_out, per_host
 from hf_decentral.timing.candidates import Candidate, candidates
@@ -308,7 +308,7 @@ def scaling(
     """
     sizes = per_host(measured)
     if len(sizes) == 1 and bits_per_second(measured.cluster.link) is None:
-        raise lacking("--link with a rate", "for step times on more than one host")
+        raise missing_flag("--link with a rate", "for step times on more than one host")
     alone = measured.cluster.law.mean + measured.work.local_seconds
     points, hosts = [], 1
     while hosts * sizes[0] <= most:

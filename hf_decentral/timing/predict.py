@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from hf_decentral.codecs.formats import PLAIN, QUANTIZED
-from hf_decentral.codecs.tiles import piece_size
+from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.engine.bucket import MOST
 from hf_decentral.timing.assumed import per_host
 from hf_decentral.timing.candidates import Candidate, coding, dtype_of, gradient_coding, payload
@@ -21,8 +21,8 @@ from hf_decentral.timing.iteration import DDP_BUCKET, MIB, Method, Timing, step_
 from hf_decentral.timing.measured import Coding, Measured
 from hf_decentral.timing.prices import steps_to_same_loss
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import sharded
-from hf_decentral.topology.spectrum import applied, radius, speed
+from hf_decentral.topology.shards import find_sharded_rounds
+from hf_decentral.topology.spectrum import as_operator, measure_mixing, spectral_radius
 from hf_decentral.transport.combine import HALF
 
 MOST_APART = 10.0
@@ -186,7 +186,7 @@ def _quantized(measured: Measured, code: str) -> Method:
     decoded = 1 + 1 / inside - 1 / measured.workers
     coded = Coding(once.payload, once.before_seconds / inside, decoded * once.after_seconds)
     width = dtype_of(measured).itemsize
-    together = width * piece_size(round(measured.work.parameter_bytes / width))
+    together = width * choose_chunk_size(round(measured.work.parameter_bytes / width))
     return Method(coding=coded, bucket_bytes=together, owned=True)
 
 
@@ -217,7 +217,7 @@ def widened(topology: Topology, dtype: torch.dtype) -> float:
     """The factor on the bytes of half precision, which collectives sum in float32."""
     if dtype not in HALF or topology.period is None:
         return 1.0
-    shards = sharded(topology)
+    shards = find_sharded_rounds(topology)
     talking = [round for round in topology.rounds() if not round.idle]
     summed = [
         any(len(group) > 2 for group in round.groups or ()) and round.key not in shards for round in talking
@@ -241,7 +241,7 @@ class Mixing(NamedTuple):
 @lru_cache(maxsize=1024)
 def mixing(topology: Topology, hosts: tuple[int, ...]) -> Mixing:
     """The numbers of a topology; ``hosts`` distinguish it from another of its name."""
-    run, period = speed(topology, _FACTOR), topology.period
+    run, period = measure_mixing(topology, _FACTOR), topology.period
     if run.exact_after is not None:
         return Mixing(run.rounds, 1.0)
     if period is None:
@@ -251,7 +251,7 @@ def mixing(topology: Topology, hosts: tuple[int, ...]) -> Mixing:
     product = topology(0).matrix()
     for step in range(1, period):
         product = topology(step).matrix() @ product
-    second = radius(product - 1 / topology.workers)
+    second = spectral_radius(product - 1 / topology.workers)
     return Mixing(run.rounds, max(0.0, float(1 - second ** (1 / period))))
 
 
@@ -277,7 +277,7 @@ def apart(topology: Topology, hosts: tuple[int, ...], left: float = 0.0) -> floa
     if begin == 0.0:
         return 0.0
     period = topology.period or 1
-    average = lru_cache(maxsize=period)(lambda step: applied(topology(step)))
+    average = lru_cache(maxsize=period)(lambda step: as_operator(topology(step)))
     differences, longest, before = np.zeros_like(own), 0.0, 0.0
     block = period * -(-_BLOCK // period)
     for step in range(max(_LONGEST * min(period, _STRETCH), 2 * block)):

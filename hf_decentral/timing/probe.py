@@ -21,10 +21,10 @@ from hf_decentral.errors import out_of_range
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.links import Links
 from hf_decentral.timing.measured import Line, Probed, Row, collective, line, row
-from hf_decentral.topology.base import hosts_members
-from hf_decentral.transport.lost import Notes, cause_of, of_the_wire
-from hf_decentral.transport.processes import backend, carried_from
-from hf_decentral.transport.stopwatch import now
+from hf_decentral.topology.base import group_by_host
+from hf_decentral.transport.lost import Notes, describe_cause, is_connection_error
+from hf_decentral.transport.processes import get_backend, get_comm_device
+from hf_decentral.transport.stopwatch import read_clock
 
 LARGE_BYTES, MOST_BYTES = 4 * 2**20, 64 * 2**20
 """Limits of the largest message, whatever the size of the model."""
@@ -77,18 +77,18 @@ def one_way(members: Sequence[int]) -> Pattern:
 
 def first_workers(hosts: Sequence[int]) -> list[int]:
     """One worker of each host."""
-    return [group[0] for group in hosts_members(len(hosts), hosts)]
+    return [group[0] for group in group_by_host(len(hosts), hosts)]
 
 
 def inside(hosts: Sequence[int]) -> list[Pattern]:
     """Exchanges between neighbours inside all hosts at once."""
-    turns = zip_longest(*(exchanges(group) for group in hosts_members(len(hosts), hosts)), fillvalue={})
+    turns = zip_longest(*(exchanges(group) for group in group_by_host(len(hosts), hosts)), fillvalue={})
     return [_merged(patterns) for patterns in turns]
 
 
 def crossing(hosts: Sequence[int]) -> Pattern:
     """All workers exchange with one of another host at once."""
-    groups = hosts_members(len(hosts), hosts)
+    groups = group_by_host(len(hosts), hosts)
     ranks = [[group[k] for group in groups if k < len(group)] for k in range(max(map(len, groups)))]
     return _merged(exchanges(members)[0] for members in ranks if len(members) > 1)
 
@@ -98,7 +98,7 @@ def fanout(hosts: Sequence[int]) -> Pattern:
 
     Of three hosts and more it is the first worker of each, otherwise all workers inside their hosts.
     """
-    groups = hosts_members(len(hosts), hosts)
+    groups = group_by_host(len(hosts), hosts)
     pattern: Pattern = {}
     for ring in [first_workers(hosts)] if len(groups) > 2 else groups:
         for k, worker in enumerate(ring if len(ring) > 2 else ()):
@@ -126,8 +126,8 @@ class Wire:
 
     def __init__(self, largest_bytes: int, device: torch.device) -> None:
         self.workers, self.me = dist.get_world_size(), dist.get_rank()
-        self.device = carried_from(device)
-        self.backend = backend(self.device)
+        self.device = get_comm_device(device)
+        self.backend = get_backend(self.device)
         self._outbox = torch.zeros(largest_bytes, dtype=torch.uint8, device=self.device)
         self._inbox = [torch.empty_like(self._outbox)]
         self._began = time.perf_counter()
@@ -144,9 +144,9 @@ class Wire:
         for k in range(repeats):
             if together:
                 self.together()
-            began = now(self.device)
+            began = read_clock(self.device)
             counts = act()
-            own[k] = now(self.device) - began if counts else 0.0
+            own[k] = read_clock(self.device) - began if counts else 0.0
         own[repeats] = time.perf_counter() - self._began
         own = own.to(self.device)
         every = [torch.empty_like(own) for _ in range(self.workers)]
@@ -187,7 +187,7 @@ class Wire:
     def together(self) -> None:
         """Wait for all."""
         dist.all_reduce(torch.zeros(1, device=self.device))
-        now(self.device)
+        read_clock(self.device)
 
 
 def probe(
@@ -307,7 +307,7 @@ class Probe:
     def _alone(self, one: Line, seconds: float) -> float:
         """The rate of one worker between hosts, as a share of that of all workers of its host together."""
         pattern = crossing(self._hosts)
-        most = max(len(pattern.keys() & group) for group in hosts_members(len(self._hosts), self._hosts))
+        most = max(len(pattern.keys() & group) for group in group_by_host(len(self._hosts), self._hosts))
         if most == 1:
             return 1.0
         at = _heaviest(one, seconds / most)
@@ -336,7 +336,7 @@ class Probe:
         rates = [8 * size / own for own in fastest]
         return tuple(
             float(min((rates[i] for i in group if rates[i] > 0), default=0.0))
-            for group in hosts_members(len(rates), self._hosts)
+            for group in group_by_host(len(rates), self._hosts)
         )
 
 
@@ -376,8 +376,8 @@ def naming() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        if not of_the_wire(error):
+        if not is_connection_error(error):
             raise
         me = dist.get_rank()
         others = [worker for worker in range(dist.get_world_size()) if worker != me]
-        raise Notes(me, "probe").explain(others, -1, cause_of(error)) from error
+        raise Notes(me, "probe").explain(others, -1, describe_cause(error)) from error

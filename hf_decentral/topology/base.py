@@ -16,7 +16,7 @@ Hosts = Sequence[int] | None
 Group = tuple[int, ...]
 
 
-def hosts_members(workers: int, hosts: Hosts) -> list[Group]:
+def group_by_host(workers: int, hosts: Hosts) -> list[Group]:
     """The workers of each host, hosts in the order of their first worker."""
     members: dict[int, list[int]] = {}
     for worker, host in enumerate(hosts if hosts is not None else range(workers)):

@@ -10,7 +10,7 @@ from math import gcd, inf
 from hf_decentral.errors import SettingsError, nobody_left, out_of_range
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.spectrum import product
+from hf_decentral.topology.spectrum import compose_rounds
 
 _LONGEST = 1_000_000  # steps of a period, which are looked at one by one
 
@@ -43,10 +43,10 @@ def every(steps: int, topology: Topology) -> Topology:
     )
 
 
-def seldom(steps: int, topology: Topology) -> Topology:
+def subsample_rounds(steps: int, topology: Topology) -> Topology:
     """One of so many rounds of ``topology``, as :func:`every`, but what comes later begins when it would."""
     if topology.change:
-        first, second = (seldom(steps, phase) for phase in topology.phases)
+        first, second = (subsample_rounds(steps, phase) for phase in topology.phases)
         return then(first, topology.change, second)
     return every(steps, topology)
 
@@ -92,7 +92,7 @@ def rounds(count: int, topology: Topology) -> Topology:
     def compose(step: int) -> Round:
         if count == 1:
             return topology(step)
-        return Round.from_matrix(product(topology(step * count + k).matrix() for k in range(count)))
+        return Round.from_matrix(compose_rounds(topology(step * count + k).matrix() for k in range(count)))
 
     return Topology(
         f"rounds({count}, {topology.name})",

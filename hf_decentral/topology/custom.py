@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from hf_decentral.errors import TopologyError, out_of_range
 from hf_decentral.rounds import Round, Row
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.spectrum import product, radius
+from hf_decentral.topology.spectrum import compose_rounds, spectral_radius
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -42,7 +42,7 @@ def from_graph(graph: Any, workers: int | None = None, name: str | None = None) 
         count = workers
     edges = {(min(i, j), max(i, j)) for i, j in edges if i != j}
     round = metropolis(count, edges)
-    part = reached([round.senders(worker) for worker in range(count)], 0)
+    part = find_reachable([round.senders(worker) for worker in range(count)], 0)
     if len(part) < count:
         raise not_connected(sorted(part), sorted(set(range(count)) - part))
     return Topology.cycle(name or f"graph-{round.key}", [round])
@@ -70,7 +70,7 @@ def metropolis(workers: int, edges: Iterable[Edge]) -> Round:
     return Round(tuple(rows))
 
 
-def reached(following: Sequence[Iterable[int]], start: int) -> set[int]:
+def find_reachable(following: Sequence[Iterable[int]], start: int) -> set[int]:
     """The workers to which a way leads from ``start``, itself among them."""
     seen, todo = {start}, [start]
     while todo:
@@ -245,15 +245,15 @@ def _check_mixing(matrices: Sequence[Tensor]) -> None:
     linked = torch.stack([weights > 0 for weights in matrices]).any(0)
     senders, receivers = ([row.nonzero().flatten().tolist() for row in way] for way in (linked, linked.T))
     everybody = set(range(workers))
-    receiving = reached(receivers, 0)
+    receiving = find_reachable(receivers, 0)
     if receiving != everybody:
         raise not_connected(sorted(receiving), sorted(everybody - receiving))
-    sending = reached(senders, 0)
+    sending = find_reachable(senders, 0)
     if sending != everybody:
         raise not_connected(sorted(everybody - sending), sorted(sending))
     if all(bool((weights.diagonal() > 0).all()) for weights in matrices):
         return  # whoever keeps a part of its own averages
-    if radius(product(matrices) - 1 / workers) > 1 - 1e-9:
+    if spectral_radius(compose_rounds(matrices) - 1 / workers) > 1 - 1e-9:
         raise TopologyError(
             "the rounds pass numbers around and never come nearer to the mean",
             "differences shrink over a period (its second eigenvalue is below 1)",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hf_decentral.rounds import Round, Row
-from hf_decentral.topology.base import Group, Hosts, Topology, hosts_members
+from hf_decentral.topology.base import Group, Hosts, Topology, group_by_host
 from hf_decentral.topology.base_graph import Trade, trades_of
 
 
@@ -23,7 +23,7 @@ def hierarchical(workers: int, hosts: Hosts = None) -> Topology:
     has no shards to swap, and takes its mean by one collective. One worker a host (``hosts=None``) is the
     plain Base-2 graph.
     """
-    members = hosts_members(workers, hosts)
+    members = group_by_host(workers, hosts)
     count = len(members)
     if count == 1:
         return Topology.cycle("hierarchical", [Round.average(members, workers)])
@@ -70,7 +70,7 @@ def aer(workers: int, hosts: Hosts = None) -> Topology:
     one size follow a Base-2 graph, whose period ends in the exact mean too. Hosts of unequal sizes are paired
     as above, and approach the mean.
     """
-    members = hosts_members(workers, hosts)
+    members = group_by_host(workers, hosts)
     count = len(members)
     if count == 1:
         return Topology.cycle("aer", [Round.average(members, workers)])

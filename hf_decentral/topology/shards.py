@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from hf_decentral.rounds import Round
-from hf_decentral.topology.base import Group, Topology, hosts_members
+from hf_decentral.topology.base import Group, Topology, group_by_host
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Shards:
 
 def by_shards(round: Round, hosts: Iterable[int]) -> dict[int, Shards]:
     """The workers that can exchange by shards; all of a host and of its partner can, or none."""
-    members = hosts_members(round.workers, tuple(hosts))
+    members = group_by_host(round.workers, tuple(hosts))
     host = {worker: number for number, group in enumerate(members) for worker in group}
     shards: dict[int, Shards] = {}
     for i, inside in enumerate(members):
@@ -55,11 +55,11 @@ def _even(round: Round, inside: Group, across: Group) -> bool:
     )
 
 
-def sharded(topology: Topology) -> dict[str, dict[int, Shards]]:
+def find_sharded_rounds(topology: Topology) -> dict[str, dict[int, Shards]]:
     """What :func:`by_shards` finds in the rounds of a topology that repeat, by the key of the round."""
     by_round: dict[str, dict[int, Shards]] = {}
     for phase in topology.phases:
-        by_round.update(sharded(phase))
+        by_round.update(find_sharded_rounds(phase))
     if topology.hosts is not None and topology.period is not None:
         for round in dict.fromkeys(topology.rounds()):
             shards = by_shards(round, topology.hosts)

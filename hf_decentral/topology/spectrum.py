@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from hf_decentral.rounds import Round, Row
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import Shards, sharded
+from hf_decentral.topology.shards import Shards, find_sharded_rounds
 
 if TYPE_CHECKING:
     from numpy import ndarray as Array
@@ -27,7 +27,9 @@ _DOUBLINGS = 40  # the norm of a power differs from the radius by a factor whose
 _STEP, _MOST = 0.02, 2.2  # the limit is looked for in steps of 0.02; one worker alone reaches 2, the most
 
 
-def sent(round: Round, coded: bool = False, shards: Mapping[int, Shards] | None = None) -> tuple[float, ...]:
+def count_sent(
+    round: Round, coded: bool = False, shards: Mapping[int, Shards] | None = None
+) -> tuple[float, ...]:
     """What each worker sends, in multiples of the parameters' bytes.
 
     A worker among ``shards``, with ``m`` on its host, sends ``(m - 1) / m`` in each of its two exchanges
@@ -43,10 +45,12 @@ def sent(round: Round, coded: bool = False, shards: Mapping[int, Shards] | None 
     return tuple(_sent(round, i, groups.get(i, 0), (shards or {}).get(i)) for i in range(round.workers))
 
 
-def mean_sent(topology: Topology, rounds: Sequence[Round], coded: bool = False) -> float:
-    """What :func:`sent` counts, as the mean over all workers and over some rounds of a topology."""
-    shards = sharded(topology)
-    return fmean(fmean(sent(round, coded, shards.get(round.key) if shards else None)) for round in rounds)
+def count_mean_sent(topology: Topology, rounds: Sequence[Round], coded: bool = False) -> float:
+    """What :func:`count_sent` counts, as the mean over all workers and over some rounds of a topology."""
+    shards = find_sharded_rounds(topology)
+    return fmean(
+        fmean(count_sent(round, coded, shards.get(round.key) if shards else None)) for round in rounds
+    )
 
 
 def _sent(round: Round, worker: int, group: int, shards: Shards | None) -> float:
@@ -81,18 +85,18 @@ def spectrum(topology: Topology) -> Spectrum:
 
     matrices = [round.matrix() for round in topology.rounds()]
     mean = torch.full_like(matrices[0], 1.0 / topology.workers)
-    rest = product(matrices) - mean
+    rest = compose_rounds(matrices) - mean
     # What one draw of rounds takes, another may not.
     exact = None if topology.repeated() is None else _exact(matrices, mean)
     return Spectrum(
         exact=exact,
-        second_eigenvalue=0.0 if exact else radius(rest),
+        second_eigenvalue=0.0 if exact else spectral_radius(rest),
         contraction=0.0 if exact else float(torch.linalg.matrix_norm(rest, 2)),
         largest_stable_step=largest_stable_step(matrices),
     )
 
 
-def left_of_a_round(topology: Topology) -> float:
+def measure_contraction(topology: Topology) -> float:
     """What a round leaves of the squared differences between the workers, ``sum_i |x_i - mean|^2``.
 
     It is a mean over all their directions, and over the rounds of one period or 64.
@@ -115,7 +119,7 @@ def largest_stable_step(matrices: Sequence[Tensor]) -> float:
     eye = torch.eye(len(matrices[0]), dtype=torch.float64)
 
     def grows(a: float, slack: float) -> bool:
-        return radius(product(weights - a * eye for weights in matrices)) > 1 + slack
+        return spectral_radius(compose_rounds(weights - a * eye for weights in matrices)) > 1 + slack
 
     low = 0.0
     while low < _MOST and not grows(low + _STEP, 1e-9):
@@ -127,7 +131,7 @@ def largest_stable_step(matrices: Sequence[Tensor]) -> float:
     return low
 
 
-def radius(matrix: Tensor) -> float:
+def spectral_radius(matrix: Tensor) -> float:
     """Largest modulus of the eigenvalues of a square matrix, by Gelfand's formula ``||A^k||^(1/k)``.
 
     A period that ends in the exact mean leaves nothing but rounding, on which an eigenvalue solver may fail.
@@ -145,7 +149,7 @@ def radius(matrix: Tensor) -> float:
     return math.exp(logarithm)
 
 
-def product(matrices: Iterable[Tensor]) -> Tensor:
+def compose_rounds(matrices: Iterable[Tensor]) -> Tensor:
     """The weights of several rounds, one after the other, as one matrix."""
     return reduce(lambda before, weights: weights @ before, matrices)
 
@@ -176,7 +180,7 @@ class Speed:
     how: str = "run"
 
 
-def speed(topology: Topology, factor: float = 1e6, most: int = MOST_ROUNDS) -> Speed:
+def measure_mixing(topology: Topology, factor: float = 1e6, most: int = MOST_ROUNDS) -> Speed:
     """Run rounds on random numbers until the consensus distance is ``factor`` times smaller.
 
     They are run on ``[W, 4]`` numbers of a normal distribution, a sparse round costing as much as it has
@@ -203,7 +207,7 @@ def _run(topology: Topology, factor: float, most: int, first: int = 0) -> Speed:
     if begin == 0.0:  # a single worker is its own mean
         return Speed(0, 0)
     period = topology.period
-    apply = lru_cache(maxsize=period or 1)(lambda step: applied(topology(step)))
+    apply = lru_cache(maxsize=period or 1)(lambda step: as_operator(topology(step)))
     before, needed = begin, None
     for count in range(1, most + 1):
         step = first + count - 1
@@ -252,7 +256,7 @@ def _is_circulant(round: Round) -> bool:
     return len(shifts) == 1
 
 
-def applied(round: Round) -> Callable[[Array], Array]:
+def as_operator(round: Round) -> Callable[[Array], Array]:
     """The round as a function of ``[W, S]`` numbers; rows that workers share are summed once."""
     import numpy as np
 

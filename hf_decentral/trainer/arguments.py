@@ -57,8 +57,8 @@ class DecentralizedArguments(SettingFlags):
 
     def __post_init__(self) -> None:
         adopt_optimizer(self)
-        name = checked(self.optim)
-        settle(self)  # settings that do not go together end here already
+        name = parse_optimizer_name(self.optim)
+        resolve_arguments(self)  # settings that do not go together end here already
         if not getattr(self, "use_cpu", False):
             self.use_cpu = use_cpu(getattr(self, "ddp_backend", None))
         ours = is_ours(name)
@@ -73,7 +73,7 @@ class DecentralizedArguments(SettingFlags):
 
     def set_optimizer(self, name: Any = "adamw_torch", **others: Any) -> Any:
         """As in transformers, for our names too."""
-        name = checked(name)
+        name = parse_optimizer_name(name)
         super().set_optimizer("adamw_torch" if is_ours(name) else name, **others)
         if is_ours(name):
             self.optim = name
@@ -108,7 +108,7 @@ def adopt_optimizer(args: Any) -> None:
     )
     adam = ("adam_beta1", "adam_beta2", "adam_epsilon")
     changed = [flag for flag in adam if getattr(args, flag) != getattr(TrainingArguments, flag)]
-    if changed and "betas" not in table.settings_of(name):
+    if changed and "betas" not in table.list_settings(name):
         message += f" It ignores --{', --'.join(changed)}; the algorithm's own are arguments of --averaging."
     warn_once(message)
     args.optim = args._adopted_optim = name
@@ -117,7 +117,7 @@ def adopt_optimizer(args: Any) -> None:
 def may_revert_optimizer(args: Any) -> bool:
     """Return whether an algorithm has replaced the default optimizer by one that cannot read its state."""
     name = _name(args.optim)
-    return name == getattr(args, "_adopted_optim", None) and "amsgrad" not in table.settings_of(name)
+    return name == getattr(args, "_adopted_optim", None) and "amsgrad" not in table.list_settings(name)
 
 
 def revert_optimizer(args: Any) -> None:
@@ -126,7 +126,7 @@ def revert_optimizer(args: Any) -> None:
     args.optim = OptimizerNames(TrainingArguments.default_optim)
 
 
-def checked(optim: Any) -> str:
+def parse_optimizer_name(optim: Any) -> str:
     """The name of an optimizer, as its table has it."""
     name = _name(optim).lower()
     if name not in STOCK and name not in table.names():
@@ -141,8 +141,8 @@ def is_ours(optim: Any) -> bool:
 
 def class_and_settings(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
     """What ``Trainer.get_optimizer_cls_and_kwargs`` returns, for a name of ours; ``optim_args`` wins."""
-    name, run = checked(args.optim), settle(args)
-    row, known = table.row(name), table.settings_of(name)
+    name, run = parse_optimizer_name(args.optim), resolve_arguments(args)
+    row, known = table.get_row(name), table.list_settings(name)
     values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
     if not row.from_model:
         values |= {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
@@ -172,7 +172,7 @@ def _optim_args(text: str | None) -> dict[str, Any]:
     return values
 
 
-def settle(args: TrainingArguments) -> Settings:
+def resolve_arguments(args: TrainingArguments) -> Settings:
     """How a run with these arguments (ours, or those of transformers) averages, and who said so."""
     run = resolve_settings(read_flags(args))
     return run if is_ours(args.optim) else default_to_all_reduce(run)
@@ -181,7 +181,7 @@ def settle(args: TrainingArguments) -> Settings:
 def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
     """The plugin of a run with these arguments, not yet attached."""
     plugin = DecentralizedPlugin(**read_flags(args))
-    plugin.settings = settle(args)
+    plugin.settings = resolve_arguments(args)
     return plugin
 
 

@@ -10,7 +10,6 @@ from typing import Any
 from torch import nn
 from transformers import TrainerCallback
 
-from hf_decentral.plugin.auto import Chosen
 from hf_decentral.plugin.meter import Meter, estimate_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.lockstep import gather_for
@@ -50,7 +49,7 @@ class Report:
         self._shares: list[float] = []  # of each worker, summed over the steps since the last line
         self._steps = 0
         self._before = (0.0, 0.0)
-        self._logged: Chosen | None = None
+        self._logged: object = None  # the last choice of the topology auto
 
     def begin(self, plugin: DecentralizedPlugin) -> None:
         """Count bytes and seconds from now on."""
@@ -95,7 +94,7 @@ class Consensus:
     @contextmanager
     def of(self, model: nn.Module, what: str) -> Iterator[None]:
         """The model holds the mean. Collective, unless every worker has it already."""
-        if self._inside or not self._plugin.trains(model) or self._united == _versions(model):
+        if self._inside or not self._plugin.exchanges_parameters(model) or self._united == _versions(model):
             yield
             return
         gather_for(self._plugin, what)(None)
@@ -106,12 +105,12 @@ class Consensus:
             finally:
                 self._inside = False
 
-    def unite(self, model: nn.Module) -> None:
+    def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean, for good. Collective."""
-        self._plugin.unite()
-        self.know(model)
+        self._plugin.average_parameters()
+        self.mark_synchronized(model)
 
-    def know(self, model: nn.Module | None) -> None:
+    def mark_synchronized(self, model: nn.Module | None) -> None:
         """Remember that all workers have the same weights now; None: that they train again."""
         self._united = None if model is None else _versions(model)
 

@@ -37,7 +37,6 @@ from hf_decentral.checkpoint.folder import (
     WORKER,
     Saving,
     Unfit,
-    agreed,
     delete_oldest,
     has_manifest,
     is_complete,
@@ -48,9 +47,10 @@ from hf_decentral.checkpoint.folder import (
     numbered,
     other_run,
     read_manifest,
+    run_on_all_ranks,
 )
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.errors import CheckpointError, SettingsError, by_worker
+from hf_decentral.errors import CheckpointError, SettingsError, format_by_worker
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 logger = logging.getLogger(__name__)
@@ -80,7 +80,7 @@ def own_state(plugin: DecentralizedPlugin, scheduler: Any, apart: Sequence[torch
     """
     scaler = plugin.accelerator.scaler
     state = snapshot.replica(plugin.accelerator)
-    frozen = [snapshot.frozen(model, apart) for model in snapshot.models_of(plugin.accelerator)]
+    frozen = [snapshot.frozen(model, apart) for model in snapshot.get_models(plugin.accelerator)]
     pairs = zip(state["models"], frozen, strict=True)
     return {
         **state,
@@ -109,10 +109,12 @@ def write_replica(
     plugin: DecentralizedPlugin, writing: Saving, model: Any, scheduler: Any, apart: Sequence[torch.Tensor]
 ) -> None:
     """Write this process's part of a checkpoint without the mean. Nothing leaves its worker."""
-    models, state = snapshot.models_of(plugin.accelerator), own_state(plugin, scheduler, apart)
+    models, state = snapshot.get_models(plugin.accelerator), own_state(plugin, scheduler, apart)
     plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
     number = models.index(plain)  # a reference model may have been prepared first
-    frozen = snapshot.whole_state(plain, writing.keeper, _outside_base_model(plain, state["frozen"][number]))
+    frozen = snapshot.full_state_dict(
+        plain, writing.keeper, _outside_base_model(plain, state["frozen"][number])
+    )
     if writing.keeper:
         torch.save({"model": number, "weights": frozen}, writing.path / _FROZEN)
     layouts = [replicas.describe_layout(prepared) for prepared in models]
@@ -135,7 +137,7 @@ def load_without_mean(plugin: DecentralizedPlugin, folder: Path, model: Any, res
         frozen = replicas.read_lazily(folder / _FROZEN)
         snapshot.load_part(plain, frozen["weights"] | (means[frozen["model"]] if means else {}))
 
-    agreed(plugin.handler.gather, put, checkpoint.not_fitting(folder))
+    run_on_all_ranks(plugin.handler.gather, put, checkpoint.not_fitting(folder))
 
 
 def save_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
@@ -156,7 +158,7 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     def put() -> None:
         plugin.handler.load_state_dict(torch.load(path, map_location="cpu") if fits else ())
 
-    agreed(plugin.handler.gather, put, checkpoint.not_fitting(folder))
+    run_on_all_ranks(plugin.handler.gather, put, checkpoint.not_fitting(folder))
 
 
 def has_replicas(plugin: DecentralizedPlugin, folder: Path) -> bool:
@@ -220,7 +222,7 @@ def choose(plugin: DecentralizedPlugin, output: str, wanted: str | bool) -> str:
         elif (folder / JIT_MARKER).exists():
             raise Unfit(f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one")
 
-    agreed(plugin.handler.gather, look, not_loaded(folder))
+    run_on_all_ranks(plugin.handler.gather, look, not_loaded(folder))
     return str(folder)
 
 
@@ -261,7 +263,7 @@ def _check_same_step(plugin: DecentralizedPlugin, folder: Path) -> None:
         own = f"no {TRAINER_STATE_NAME}"
     if len(set(steps := plugin.handler.gather(own))) > 1:
         raise CheckpointError(
-            f"the workers found different checkpoints ({by_worker(dict(enumerate(steps)))})",
+            f"the workers found different checkpoints ({format_by_worker(dict(enumerate(steps)))})",
             "all workers resume from the same step; without a shared disk each host needs its own copy",
             "name a checkpoint that every host has; resume_from_checkpoint=True finds the last such one",
         )
@@ -314,7 +316,7 @@ def load(plugin: DecentralizedPlugin, folder: Path, scheduler: Any) -> None:
         if same:
             snapshot.put_replica(accelerator, plugin.handles, state)
         else:
-            consensus = [snapshot.own_memory(m.state_dict()) for m in snapshot.models_of(accelerator)]
+            consensus = [snapshot.clone_state_dict(m.state_dict()) for m in snapshot.get_models(accelerator)]
             snapshot.restart(accelerator, plugin.handles, consensus, state)
         scheduler.load_state_dict(state["scheduler"])
         if accelerator.scaler is not None and state["scaler"]:
@@ -351,7 +353,7 @@ def same_optimizer(optimizer: Any, algorithm: str | None, folder: str) -> Iterat
 
 
 def _check_shapes(plugin: DecentralizedPlugin, state: State) -> None:
-    models = snapshot.models_of(plugin.accelerator)
+    models = snapshot.get_models(plugin.accelerator)
     frozen = state.get("frozen", [()] * len(models))
     for model, values, absent in zip(models, state["models"], map(set, frozen), strict=True):
         for name, tensor in model.state_dict().items():

@@ -19,7 +19,7 @@ from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.folder import Gather, Saving, lacks_mean
-from hf_decentral.checkpoint.state import about
+from hf_decentral.checkpoint.state import build_manifest
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table
@@ -237,7 +237,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     @contextmanager
     def _on_consensus(self, what: str) -> Iterator[None]:
         """The model holds the mean of all workers. Collective, unless every worker has it already."""
-        with self._consensus.of(self.model, what), self.plugin.naming(), self._noting():
+        with self._consensus.of(self.model, what), self.plugin.translate_errors(), self._noting():
             yield
 
     @contextmanager
@@ -262,9 +262,9 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     @_unless_stock
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         """As stock; every worker's model then is the consensus (or the best one of it)."""
-        self._consensus.unite(self.model)
+        self._consensus.average_parameters(self.model)
         result = super()._finalize_training(*args, **kwargs)
-        self._consensus.know(self.model)
+        self._consensus.mark_synchronized(self.model)
         return result
 
     # ---- logs ----
@@ -324,7 +324,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         Raises:
             CheckpointError: on every worker, where one could not write; the checkpoints before are kept.
         """
-        gather, apart = self._gather_for("a checkpoint"), self.plugin.apart(self.model)
+        gather, apart = self._gather_for("a checkpoint"), self.plugin.find_diverged(self.model)
         run_folder = self._get_output_dir(trial)
         folder = self._checkpoint_folder(trial)
         # None goes before this one is whole.
@@ -340,7 +340,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
                 facts["postponed"] = sorted(self._postponed)
             else:
                 writing.together(lambda: self._write(partial(save, model, trial), folder, apart))
-            writing.commit(about(self.plugin, folder, gather) | facts)
+            writing.commit(build_manifest(self.plugin, folder, gather) | facts)
         finally:
             self._troubles, self.args.save_total_limit = None, limit
         if writing.keeper:
@@ -395,11 +395,11 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             arguments.revert_optimizer(self.args)
         if not self._is_stock:
             self._residuals.keep(self.plugin.handler, None if checkpoint else self.optimizer)
-            self._consensus.know(None)
+            self._consensus.mark_synchronized(None)
             self._common_end = data.CommonEnd(self._gather_for("the next batches of the data"))
             self.model_wrapped = self.model  # an evaluation may have compiled it: it is prepared anew
         try:
-            with self.plugin.naming(), self._saving_on_signal(*args, **kwargs):
+            with self.plugin.translate_errors(), self._saving_on_signal(*args, **kwargs):
                 result = super().train(checkpoint, *args, **kwargs)
             figures = self.plugin.report.finish(log=False)
         finally:

@@ -20,11 +20,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.errors import PeerLost
-from hf_decentral.topology.base import Hosts, hosts_members
+from hf_decentral.topology.base import Hosts, group_by_host
 from hf_decentral.transport.background import Background, on_stream
 from hf_decentral.transport.exchange import Waiter
 from hf_decentral.transport.lost import Notes
-from hf_decentral.transport.parts import Parts, destroy, own_group
+from hf_decentral.transport.parts import Parts, destroy_group, own_group
 
 _serial = count()
 
@@ -98,9 +98,9 @@ class Pipeline:
     def open(cls, parts: Parts, hosts: Hosts, timeout: timedelta | None) -> Pipeline:
         """Return a pipeline on new groups of the default world. Collective."""
         workers, me = len(parts.workers), parts.ranks[parts.part].index(dist.get_rank())
-        machines = hosts_members(workers, hosts)
+        machines = group_by_host(workers, hosts)
         if len(set(map(len, machines))) > 1:
-            machines = hosts_members(workers, None)
+            machines = group_by_host(workers, None)
         groups = {hop: parts.group(zip(*machines, strict=True), timeout) for hop in (Hop.SCATTER, Hop.GATHER)}
         if len(machines) < workers:
             groups |= {hop: parts.group(machines, timeout) for hop in (Hop.SCATTER_INSIDE, Hop.GATHER_INSIDE)}
@@ -127,7 +127,7 @@ class Pipeline:
     def connect(self, like: Tensor) -> None:
         """Let NCCL create its communicators now, not in backward beside other collectives. Collective."""
         if like.is_cuda:
-            with self._waiter.naming(self._peers, -1):
+            with self._waiter.translate_errors(self._peers, -1):
                 for group in self._groups.values():
                     # The hops' own collective: NCCL allocates the buffers for a peer at the first send to it.
                     received, sent = (like.new_zeros(group.size()) for _ in range(2))
@@ -162,7 +162,7 @@ class Pipeline:
 
     def broadcast_(self, tensor: Tensor) -> None:
         """Overwrite a tensor with the first worker's. Collective."""
-        with self._waiter.naming(self._peers, -1):
+        with self._waiter.translate_errors(self._peers, -1):
             for hop in (Hop.SCATTER, Hop.SCATTER_INSIDE):
                 if hop in self._groups:
                     dist.broadcast(tensor, group=self._groups[hop], group_src=0)
@@ -175,7 +175,7 @@ class Pipeline:
             thread.close()
         self._waiter.close()
         while self._groups:
-            destroy(self._groups.popitem()[1])
+            destroy_group(self._groups.popitem()[1])
 
     @torch.no_grad()
     def _advance(self, steps: Steps, previous: Callable[[], _InFlight | None] | None) -> _InFlight | None:
@@ -198,7 +198,7 @@ class Pipeline:
         if hop.gathers:  # all_gather runs on a ring, and would pay the latency once for each member
             tensor = tensor.expand(members, *tensor.shape).contiguous().flatten(0, 1)
         received = tensor.new_empty(tensor.shape)
-        with self._waiter.naming(self._peers, -1):
+        with self._waiter.translate_errors(self._peers, -1):
             work = dist.all_to_all_single(received, tensor, group=group, async_op=True)
         self._sent[hop] += received.nbytes // members * (members - 1)
         return _InFlight(exchange._replace(tensor=tensor), received, work)

@@ -21,7 +21,7 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport.combine import Combiner, decoded_sum
-from hf_decentral.transport.lost import Notes, cause_of, of_the_wire
+from hf_decentral.transport.lost import Notes, describe_cause, is_connection_error
 from hf_decentral.transport.wire import Send, T
 
 Waits = Sequence[tuple[tuple[int, ...], Any]]
@@ -80,7 +80,7 @@ class Waiter:
     def wait(self, waits: Waits, round: int, nccl: bool = False) -> None:
         """Wait for all handles, in order. NCCL's get no timeout, which would block the host."""
         for peers, work in waits:
-            with record_function("hf_decentral: wait"), self.naming(peers, round):
+            with record_function("hf_decentral: wait"), self.translate_errors(peers, round):
                 if self._timed and not nccl:
                     work.wait(timedelta(seconds=min(self._deadline_seconds, self._left())))
                 else:
@@ -116,8 +116,8 @@ class Waiter:
             before, after = self._stalls.popleft()
             self._seconds += before.elapsed_time(after) / 1000
 
-    def hurry(self, seconds: float) -> None:
-        """See :meth:`Transport.hurry`."""
+    def shorten_deadline(self, seconds: float) -> None:
+        """See :meth:`Transport.shorten_deadline`."""
         self._until = time.perf_counter() + seconds
 
     def _left(self) -> float:
@@ -134,7 +134,7 @@ class Waiter:
             )
 
     @contextmanager
-    def naming(self, peers: tuple[int, ...], round: int) -> Iterator[None]:
+    def translate_errors(self, peers: tuple[int, ...], round: int) -> Iterator[None]:
         """Turn an error of the wire into one that says who was lost; -1 is a collective call."""
         self._refuse_fork()
         began = time.perf_counter()
@@ -142,10 +142,10 @@ class Waiter:
         try:
             yield
         except RuntimeError as error:
-            if not of_the_wire(error):
+            if not is_connection_error(error):
                 raise
             waited = time.perf_counter() - began
-            cause = f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {cause_of(error)}"
+            cause = f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {describe_cause(error)}"
             self._notes.waits(round, peers)
             raise self._notes.explain(peers, round, cause) from error
         finally:
@@ -168,7 +168,7 @@ def _look_on(waiter: weakref.ref[Waiter], every_seconds: float, closed: SimpleQu
         del watched  # or it would live as long as this thread
 
 
-def alone(request: Send) -> Tensor:
+def own_payload(request: Send) -> Tensor:
     """The answer for a worker that talks to nobody: its own payload."""
     payload, into, codec = request.payload, request.into, request.codec
     if codec is not None and into is not None:
@@ -177,7 +177,7 @@ def alone(request: Send) -> Tensor:
     return payload if into is None or into is payload else into.copy_(payload)
 
 
-def mean(request: Send, total: Tensor, workers: int) -> Tensor:
+def mean_from_sum(request: Send, total: Tensor, workers: int) -> Tensor:
     """The answer for a group of workers, out of the sum that one collective has taken."""
     return torch.mul(total, 1.0 / workers, out=total if request.into is None else request.into)
 

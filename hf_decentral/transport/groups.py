@@ -13,9 +13,9 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 
 from hf_decentral import network
-from hf_decentral.transport.lost import cause_of
+from hf_decentral.transport.lost import describe_cause
 from hf_decentral.transport.messages import gather
-from hf_decentral.transport.parts import Parts, destroy, own_group
+from hf_decentral.transport.parts import Parts, destroy_group, own_group
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -106,7 +106,7 @@ def _try_gloo() -> str:
     try:
         trial = dist.new_group(backend="gloo", timeout=_CONNECT)
     except RuntimeError as error:  # NCCL finds an interface by itself, gloo often does not
-        problem = cause_of(error)
+        problem = describe_cause(error)
     problems = gather(problem)
-    destroy(trial)
+    destroy_group(trial)
     return next(filter(None, problems), "")

@@ -20,7 +20,7 @@ from itertools import count
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 
-from hf_decentral.errors import PeerLost, refer_to
+from hf_decentral.errors import PeerLost, refer_to_worker
 
 _PATIENCE_SECONDS = 3.0  # longer than a living worker takes to renew its note
 _WITNESS, _WAITS, _ENDED = "witness", "waits", "ended"
@@ -36,7 +36,7 @@ _WIRE = re.compile(
 _LOCAL = re.compile("ncclInvalid|ncclUnhandledCudaError|out of memory")
 
 
-def of_the_wire(error: Exception) -> bool:
+def is_connection_error(error: Exception) -> bool:
     """Return whether a connection failed or timed out; any other error is this process's own."""
     text = str(error)
     if _LOCAL.search(text):
@@ -45,7 +45,7 @@ def of_the_wire(error: Exception) -> bool:
     return isinstance(error, dist.DistError) or (type(error) is RuntimeError and bool(_WIRE.search(text)))
 
 
-def cause_of(error: Exception) -> str:
+def describe_cause(error: Exception) -> str:
     """What the wire said, in one line."""
     lines = str(error).strip().splitlines()
     return _GUESS.sub("", _PLACE.sub("", lines[0])) if lines else type(error).__name__
@@ -85,7 +85,7 @@ class Notes:
             error = _peer_lost(lost or sorted(suspects), self._me, round, cause)
         with suppress(RuntimeError):  # the first worker that has an error shows it in full
             if (teller := int(self._store.compare_set("teller", "", str(self._me)))) != self._me:
-                refer_to(teller, error)
+                refer_to_worker(teller, error)
         return error
 
     def _follow(self, suspects: Sequence[int]) -> tuple[list[int], list[int]]:

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from hf_decentral.rounds import Row
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import Shards, sharded
-from hf_decentral.topology.spectrum import sent
+from hf_decentral.topology.shards import Shards, find_sharded_rounds
+from hf_decentral.topology.spectrum import count_sent
 from hf_decentral.transport.combine import HALF, Combiner, decoded_sum
 from hf_decentral.transport.wire import Pending, Send, T
 
@@ -24,7 +24,7 @@ class Memory:
     def __init__(self, workers: int = 1) -> None:
         self.workers = workers
         self.local = tuple(range(workers))
-        self.mates: tuple[int, ...] = (0,)
+        self.shard_group: tuple[int, ...] = (0,)
         self.sent_bytes = 0.0
         self.waited_seconds = 0.0
         self._combine = Combiner()
@@ -33,13 +33,13 @@ class Memory:
 
     def prepare(self, topology: Topology) -> None:
         """Nothing to open; what would travel by shards is counted so."""
-        self._shards.update(sharded(topology))
+        self._shards.update(find_sharded_rounds(topology))
 
     def start(self, request: Send, step: int, bucket: int) -> Pending:
         """See :meth:`Transport.start`. The sums are taken when they are asked for."""
         payload = request.payload
         shards = self._shards.get(request.round.key) if self._shards else None
-        copies = mean(sent(request.round, request.codec is not None, shards))
+        copies = mean(count_sent(request.round, request.codec is not None, shards))
         self.sent_bytes += copies * payload[0].numel() * payload.element_size()
         buffer = None
         if request.codec is None and not request.round.idle:
@@ -50,8 +50,8 @@ class Memory:
                 buffer = self._buffers[kind] = payload.new_empty((self.workers + 1, *payload.shape[1:]))
         return Pending(request.round, lambda: None, partial(self._sums, request, buffer))
 
-    def behind(self, work: Callable[[], T]) -> Callable[[], T]:
-        """See :meth:`Transport.behind`. Nobody waits here: the work is done when its result is asked for."""
+    def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
+        """Defer the work until its result is needed; see :meth:`Transport.run_in_background`."""
         return cache(work)
 
     def average_(self, tensor: Tensor) -> Tensor:
@@ -66,11 +66,11 @@ class Memory:
         """One process, one value."""
         return [value]
 
-    def inside(self, value: T) -> list[T]:
+    def gather_shards(self, value: T) -> list[T]:
         """The same."""
         return [value]
 
-    def hurry(self, seconds: float) -> None:
+    def shorten_deadline(self, seconds: float) -> None:
         """Nobody to wait for."""
 
     def close(self, step: int) -> None:

@@ -101,7 +101,7 @@ def own_group(
     return next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
 
 
-def destroy(group: Any) -> None:
+def destroy_group(group: Any) -> None:
     """Destroy a process group, unless it is None or gone. Gloo's threads end with its last reference."""
     if group is not None and dist.is_initialized():
         with suppress(ValueError):  # destroyed before, alone or with an earlier default group

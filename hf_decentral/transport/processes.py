@@ -18,18 +18,18 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.errors import LaunchError, MismatchError, PeerLost, by_worker
+from hf_decentral.errors import LaunchError, MismatchError, PeerLost, format_by_worker
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import Shards, sharded
+from hf_decentral.topology.shards import Shards, find_sharded_rounds
 from hf_decentral.transport.background import Background, on_gossip_stream, on_stream
 from hf_decentral.transport.combine import HALF, Combiner
-from hf_decentral.transport.exchange import Waiter, Waits, alone, mean, weighted
+from hf_decentral.transport.exchange import Waiter, Waits, mean_from_sum, own_payload, weighted
 from hf_decentral.transport.groups import Groups
 from hf_decentral.transport.link_test import ring_share
-from hf_decentral.transport.lost import Notes, cause_of
+from hf_decentral.transport.lost import Notes, describe_cause
 from hf_decentral.transport.messages import gather
-from hf_decentral.transport.parts import Parts, destroy
+from hf_decentral.transport.parts import Parts, destroy_group
 from hf_decentral.transport.sharded import Mail, average_shards, shard_length
 from hf_decentral.transport.wire import Pending, Send, T, Transport
 
@@ -47,7 +47,7 @@ Place = tuple[str, str]
 """The name of a machine, and the launcher's number of the node."""
 
 
-def backend(device: torch.device, group: Any = None) -> str:
+def get_backend(device: torch.device, group: Any = None) -> str:
     """The library that carries the tensors of a device, such as ``"nccl"``; empty where none does.
 
     A group may have one for each kind of device (``"cpu:gloo,cuda:nccl"``), and ``dist.get_backend()`` only
@@ -60,18 +60,18 @@ def backend(device: torch.device, group: Any = None) -> str:
     return next((name for kind, _, name in pairs if kind == device.type), "")
 
 
-def carried_from(device: torch.device) -> torch.device:
+def get_comm_device(device: torch.device) -> torch.device:
     """Where a small tensor of a worker that computes on a device must lie to travel in the default group."""
-    return torch.device("cpu") if backend(device) in ("", _HOST) else device
+    return torch.device("cpu") if get_backend(device) in ("", _HOST) else device
 
 
-def place() -> Place:
+def locate_process() -> Place:
     """Where this process runs."""
     node = next((os.environ[name] for name in _NODE_VARIABLES if name in os.environ), "")
     return socket.gethostname(), node
 
 
-def numbered(places: Sequence[Place]) -> tuple[int, ...]:
+def number_hosts(places: Sequence[Place]) -> tuple[int, ...]:
     """The host of each worker as a number, from where each runs.
 
     Workers belong to one host when both the name of the machine and the launcher's number of the node agree.
@@ -84,7 +84,7 @@ def find_hosts(transport: Transport) -> tuple[int, ...] | None:
     """The host of each worker as a number, or None where the workers live in one process. Collective."""
     if len(transport.local) == transport.workers:
         return None
-    return numbered(transport.gather(transport.inside(place())[0]))
+    return number_hosts(transport.gather(transport.gather_shards(locate_process())[0]))
 
 
 class Processes:
@@ -122,10 +122,10 @@ class Processes:
         same = self._parts.ranks[self._parts.part]
         self.workers = len(same)
         self.local: tuple[int, ...] = (same.index(dist.get_rank()),)
-        self.mates = self._parts.workers[self.local[0]]
+        self.shard_group = self._parts.workers[self.local[0]]
         self._groups: dict[tuple[int, ...], Any] = {}
         self._shards: dict[str, Shards] = {}
-        self._nccl = torch.cuda.is_available() and backend(torch.device("cuda"), groups.rounds) == "nccl"
+        self._nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
         if groups.rounds is not None:
             self._join_rounds(groups.rounds)
         self._notes = Notes(self.local[0], f"{next(_number)}.{self._parts.part}")
@@ -169,7 +169,7 @@ class Processes:
             self.prepare(phase)
         if topology.period is None:
             return  # other rounds travel as messages between pairs
-        shards = sharded(topology)
+        shards = find_sharded_rounds(topology)
         self._shards.update({key: who[self.local[0]] for key, who in shards.items() if self.local[0] in who})
         for round in topology.rounds():
             for group in round.groups or ():
@@ -180,7 +180,7 @@ class Processes:
         """See :meth:`Transport.start`."""
         me, round = self.local[0], request.round
         if not round.senders(me) and not round.receivers(me):
-            return Pending(round, lambda: None, partial(alone, request))
+            return Pending(round, lambda: None, partial(own_payload, request))
         if self._shards and round.key in self._shards and request.codec is None:
             return self._by_shards(request, self._shards[round.key], step, bucket)
         group = next((g for g in round.groups or () if me in g), ())
@@ -194,11 +194,11 @@ class Processes:
         dtype = torch.float32 if payload.dtype in HALF else payload.dtype
         buffer = self._buffer(bucket, 0, payload, dtype).copy_(payload)
         others = tuple(j for j in group if j != self.local[0])
-        with self._waiter.naming(others, step):
+        with self._waiter.translate_errors(others, step):
             work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
         self._count(2 * (len(group) - 1) / len(group) * buffer.numel() * buffer.element_size())
         self._count_ring(self.sent_to, group, buffer)
-        answer = partial(mean, request, buffer, len(group))
+        answer = partial(mean_from_sum, request, buffer, len(group))
         return Pending(request.round, cache(partial(self._wait, [(others, work)], step, payload)), answer)
 
     def _pairs(self, request: Send, step: int, bucket: int) -> Pending:
@@ -230,7 +230,7 @@ class Processes:
             self._wait(self._post(step, bucket, phase, inbox, outbox), step, payload)
 
         work = partial(average_shards, payload[0], shards, place, space, swap, self._combine)
-        arrive = self.behind(work, payload)
+        arrive = self.run_in_background(work, payload)
         average = space[: payload.numel()].unsqueeze(0)
         into = request.into
         return Pending(request.round, arrive, lambda: average if into is None else into.copy_(average))
@@ -256,13 +256,13 @@ class Processes:
             for j, box in outbox:
                 self.sent_to[j] += box.nbytes
         group, on_gpu = self._open.rounds, calls[0][1].is_cuda
-        if on_gpu and backend(torch.device("cuda"), group) == _HOST:
+        if on_gpu and get_backend(torch.device("cuda"), group) == _HOST:
             raise LaunchError(
                 "the parameters are on a GPU, and the backend is gloo",
                 "gloo sends only CPU tensors from one worker to another",
                 "use NCCL: leave out --ddp_backend gloo, or call init_process_group('nccl')",
             )
-        with self._waiter.naming(peers, step):
+        with self._waiter.translate_errors(peers, step):
             if on_gpu and self._nccl:
                 ops = [dist.P2POp(call, box, group=group, group_peer=j) for call, box, j in calls]
                 return [(peers, work) for work in dist.batch_isend_irecv(ops)]
@@ -289,8 +289,8 @@ class Processes:
             self._buffers[bucket, k, dtype] = buffer
         return buffer
 
-    def behind(self, work: Callable[[], T], like: Tensor | None = None) -> Callable[[], T]:
-        """See :meth:`Transport.behind`: on a stream if NCCL carries tensors ``like`` this, or a thread."""
+    def run_in_background(self, work: Callable[[], T], like: Tensor | None = None) -> Callable[[], T]:
+        """Start work on a side stream if NCCL sends tensors ``like`` this, and otherwise on a thread."""
         if self._nccl and (like is None or like.is_cuda):
             return partial(self._join_stream, on_stream(work))
         return partial(self._waiter.join, self._background.begin(work), self._others())
@@ -309,7 +309,7 @@ class Processes:
 
     def _call(self, collective: Callable[..., object], tensor: Tensor) -> None:
         group = self._open.calls
-        if tensor.is_cpu and not backend(tensor.device, group):
+        if tensor.is_cpu and not get_backend(tensor.device, group):
             raise LaunchError(
                 f"a parameter or buffer is on the CPU, and the backend is {dist.get_backend_config(group)}",
                 "CPU tensors need gloo, which could not connect the workers",
@@ -317,7 +317,7 @@ class Processes:
             )
         if tensor.is_cuda and self._open.shared is not None:
             group = self._borrow_group(tensor)
-        with self._waiter.naming(self._others(), -1):
+        with self._waiter.translate_errors(self._others(), -1):
             collective(tensor, group=group)
             if tensor.is_cuda:  # NCCL's deadline counts from queueing, so a whole model must not queue up
                 torch.cuda.current_stream(tensor.device).synchronize()
@@ -326,7 +326,7 @@ class Processes:
         """Return the script's group once all workers are here, so that none is in a collective of its own."""
         own = f"{tensor.numel()} numbers of {tensor.dtype}"
         if others := {worker: sent for worker, sent in enumerate(self.gather(own)) if sent != own}:
-            shown = by_worker({worker: f"{sent!s:.80}" for worker, sent in others.items()})
+            shown = format_by_worker({worker: f"{sent!s:.80}" for worker, sent in others.items()})
             raise MismatchError(
                 f"this worker averages or broadcasts {own}, and others do not ({shown})",
                 "all workers make the same collective calls in the same order",
@@ -337,31 +337,31 @@ class Processes:
     def gather(self, value: Any) -> list[Any]:
         """See :meth:`Transport.gather`."""
         group = self._open.calls
-        with self._waiter.naming(self._others(), -1):
+        with self._waiter.translate_errors(self._others(), -1):
             return gather(value, group)
 
-    def inside(self, value: T) -> list[T]:
-        """See :meth:`Transport.inside`."""
+    def gather_shards(self, value: T) -> list[T]:
+        """See :meth:`Transport.gather_shards`."""
         if (group := self._open.inside) is None:
             return [value]
-        with self._waiter.naming(self.local, -1):
+        with self._waiter.translate_errors(self.local, -1):
             return gather(value, group)
 
     def explain(self, error: Exception) -> PeerLost:
         """Who was lost, where a collective that is not of this package failed."""
         self._notes.waits(-1, self._others())
-        return self._notes.explain(self._others(), -1, cause_of(error))
+        return self._notes.explain(self._others(), -1, describe_cause(error))
 
-    def hurry(self, seconds: float) -> None:
-        """See :meth:`Transport.hurry`. NCCL never makes the host wait."""
-        self._waiter.hurry(seconds)
+    def shorten_deadline(self, seconds: float) -> None:
+        """See :meth:`Transport.shorten_deadline`. NCCL never makes the host wait."""
+        self._waiter.shorten_deadline(seconds)
 
     def interrupt(self) -> None:
         """Make all exchanges over gloo fail, here and at the neighbours; collective calls keep working.
 
         Any thread may call it. gloo cannot cancel, but it closes a group's connections when a wait times out.
         """
-        self.hurry(0.0)  # a wait for a message that is half sent does not notice the closing
+        self.shorten_deadline(0.0)  # a wait for a message that is half sent does not notice the closing
         for members, group in list(self._groups.items()):
             if self.local[0] in members:
                 # Never free it: at exit its destructor would wait for such a message.
@@ -381,7 +381,7 @@ class Processes:
             self._background.close()
             self._waiter.close()
             for group in (*self._groups.values(), groups.calls, groups.inside):
-                destroy(group)
+                destroy_group(group)
             self._groups, self._buffers, self._combine = {}, {}, Combiner()
 
     def _others(self) -> tuple[int, ...]:

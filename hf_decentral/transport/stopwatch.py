@@ -56,7 +56,7 @@ class Stopwatch:
         self.add_since(began)
 
 
-def now(device: torch.device) -> float:
+def read_clock(device: torch.device) -> float:
     """Return the processor's clock in seconds, once the device's current stream has finished its work.
 
     An exchange on another stream goes on, as it does between two steps.

@@ -67,14 +67,14 @@ class Transport(Protocol):
     Attributes:
         workers: number of workers of the whole run.
         local: the workers of this process; row ``k`` of a payload belongs to worker ``local[k]``.
-        mates: the processes among which this worker's model is spread, by their rank.
+        shard_group: the processes among which this worker's model is spread, by their rank.
         sent_bytes: what each worker of this process has sent so far, on average, in bytes.
         waited_seconds: how long this process stood still for exchanges that had not arrived.
     """
 
     workers: int
     local: tuple[int, ...]
-    mates: tuple[int, ...]
+    shard_group: tuple[int, ...]
     sent_bytes: float
 
     @property
@@ -93,7 +93,7 @@ class Transport(Protocol):
             bucket: number of the bucket; messages of different buckets are never taken for each other either.
         """
 
-    def behind(self, work: Callable[[], T]) -> Callable[[], T]:
+    def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
         """Begin some work behind the computing, exchanges included, in the order in which it is given.
 
         Returns:
@@ -110,10 +110,10 @@ class Transport(Protocol):
         """The value of every worker, in their order; of one that is spread over several processes, that of
         the one which holds the same part as this one. Collective, blocking."""
 
-    def inside(self, value: T) -> list[T]:
+    def gather_shards(self, value: T) -> list[T]:
         """The value of every process of this worker. Collective among them, blocking."""
 
-    def hurry(self, seconds: float) -> None:
+    def shorten_deadline(self, seconds: float) -> None:
         """Give up every exchange that has not arrived so many seconds from now: this process ends."""
 
     def close(self, step: int) -> None:

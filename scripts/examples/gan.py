@@ -60,7 +60,7 @@ def train(averaging: str, lr: float, steps: int) -> float:
         optimizer.zero_grad()
         gan(real_batch(rank, workers), torch.randn(BATCH, 2)).backward()
         optimizer.step()
-    gossip(optimizer).unite()
+    gossip(optimizer).average_parameters()
     gossip(optimizer).remove()
     return gan.error()
 

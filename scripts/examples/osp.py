@@ -55,7 +55,7 @@ def train(model: nn.Module, late: set[str], steps: int) -> None:
         for optimizer in optimizers:
             optimizer.step()
     for optimizer in optimizers:
-        gossip(optimizer).unite()
+        gossip(optimizer).average_parameters()
         gossip(optimizer).remove()
 
 

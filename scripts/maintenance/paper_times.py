@@ -261,7 +261,7 @@ def main() -> None:
         for cells in ((*WORDS, *NUMBERS), ("---",) * len(rows[0]), *rows):
             print(f"| {' | '.join(cells)} |")
     else:
-        files.page(210).print(table(rows))
+        files.make_console(210).print(table(rows))
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from hf_decentral import CodedAllReduce
+from hf_decentral import QuantizedAllReduce
 from hf_decentral.codecs.quantizer import Quantizer
 
 
@@ -41,7 +41,7 @@ def small_bucket(hosts: int) -> float:
     """Return the seconds of a step of one small matrix, with collectives that send nothing."""
     dist.init_process_group("fake", rank=0, world_size=hosts, store=FakeStore())
     model = DistributedDataParallel(torch.nn.Linear(256, 256, bias=False), init_sync=False)
-    coded = CodedAllReduce("int4")
+    coded = QuantizedAllReduce("int4")
     coded.attach(model)
     taken = seconds(lambda: model(torch.randn(2, 256)).sum().backward())
     coded.close()

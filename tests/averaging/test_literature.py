@@ -23,7 +23,7 @@ def g(x):
 def engine(name, rates=RATES, gradient=g):
     algorithm = algorithms.build(name).using(averaging="dadam3(0.5)" if name == "dadam3" else None)
     x = torch.ones(N, SIZE, dtype=torch.float64, requires_grad=True)
-    optimizer = decentralize(torch.optim.SGD([x]), transport=Memory(N), **algorithm.how("ring"))
+    optimizer = decentralize(torch.optim.SGD([x]), transport=Memory(N), **algorithm.to_arguments("ring"))
     for _, lr in rates:
         optimizer.param_groups[0]["lr"] = lr
         x.grad = torch.from_numpy(gradient(x.detach().numpy()))
@@ -159,7 +159,7 @@ def test_every_iterate_matches_the_oracle(oracle):
 def test_the_mean_of_ssd_sgd_moves_by_true_gradients_only(how):
     x = torch.zeros(N, 1, dtype=torch.float64, requires_grad=True)
     optimizer = torch.optim.SGD([x], lr=0.1, maximize=how == "maximize")
-    decentralize(optimizer, transport=Memory(N), **algorithms.build("ssd_sgd").how("ring"))
+    decentralize(optimizer, transport=Memory(N), **algorithms.build("ssd_sgd").to_arguments("ring"))
     later = {"no gradient": None, "NaN": torch.nan, "maximize": 0.0}[how]
     for value in [1.0, *[later] * 4]:
         x.grad = None if value is None else torch.full_like(x, value)
@@ -169,7 +169,7 @@ def test_the_mean_of_ssd_sgd_moves_by_true_gradients_only(how):
 
 def test_dreamddp_with_more_fragments_still_takes_the_whole_mean():
     x = torch.zeros(N, SIZE, dtype=torch.float64, requires_grad=True)
-    how = algorithms.build("dreamddp").using(averaging="blend(8)").how("ring")
+    how = algorithms.build("dreamddp").using(averaging="blend(8)").to_arguments("ring")
     optimizer = decentralize(torch.optim.SGD([x], lr=1), transport=Memory(N), **how)
     x.grad = -torch.from_numpy(CENTRE)
     optimizer.step()

@@ -309,7 +309,7 @@ def test_push_sum_is_united_for_good() -> None:
     for _ in range(5):
         x.grad = torch.from_numpy(gradient(x.detach().numpy()))
         optimizer.step()
-    gossip(optimizer).unite(torch.nn.Module())
+    gossip(optimizer).average_parameters(torch.nn.Module())
     united = x.detach().clone()
     assert torch.equal(united, united[:1].expand_as(united))
     x.grad = torch.zeros_like(x)

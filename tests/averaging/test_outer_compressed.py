@@ -97,7 +97,7 @@ def test_a_diverged_worker_is_not_hidden(method):
 def test_unite_moves_the_anchor_to_loaded_weights(method):
     x, optimizer = trained(method, torch.zeros(100))
     x.fill_(5.0)
-    gossip(optimizer).unite()
+    gossip(optimizer).average_parameters()
     optimizer.zero_grad(set_to_none=False)
     for _ in range(4):
         optimizer.step()

@@ -25,7 +25,7 @@ from hf_decentral.checkpoint.folder import is_complete, lacks_mean
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.transport import Pending
-from hf_decentral.transport.exchange import alone
+from hf_decentral.transport.exchange import own_payload
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.sharding import take_processors_for_accelerators
@@ -304,7 +304,7 @@ def test_loops_send_no_weights_resume_exactly_and_give_others_the_mean(tmp_path)
 
 def send_nothing(request, *_):
     """Stand for a link that never delivers to the neighbour."""
-    return Pending(request.round, lambda: None, lambda: alone(request))
+    return Pending(request.round, lambda: None, lambda: own_payload(request))
 
 
 def _stalled(rank, root):

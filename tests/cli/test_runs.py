@@ -10,7 +10,7 @@ import pytest
 
 from hf_decentral.cli.runs import Store
 from hf_decentral.errors import SettingsError
-from hf_decentral.files import plain
+from hf_decentral.files import to_jsonable
 
 ABOUT = {"algorithm": "dadam", "topology": "ring", "workers": 4, "seed": 0, "lr": 0.1}
 RUN = {"loss": 1.5, "points": [{"step": 0, "loss": 2.0}]}
@@ -42,7 +42,7 @@ def test_a_file_that_is_damaged_or_another_run_is_none(tmp_path: Path, text: str
 
 
 def test_json_has_no_nan():
-    result = plain({"a": math.nan, "b": [math.inf, 1.0], "c": ({"d": -math.inf},), "e": "nan"})
+    result = to_jsonable({"a": math.nan, "b": [math.inf, 1.0], "c": ({"d": -math.inf},), "e": "nan"})
     assert result == {"a": None, "b": [None, 1.0], "c": [{"d": None}], "e": "nan"}
     json.dumps(result, allow_nan=False)
 

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.engine.reduction import SimulatedAllReduce
 from hf_decentral.errors import SettingsError
 from tests.engine.test_all_reduce_faults import Given, mean_of, noise, wrapped
@@ -30,7 +30,7 @@ def trained(
     model = DistributedDataParallel(network(), bucket_cap_mb=0.005)
     coded = None
     if code != "exact":
-        coded = CodedAllReduce(code, hosts)
+        coded = QuantizedAllReduce(code, hosts)
         coded.attach(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     draw = torch.Generator().manual_seed(rank)
@@ -60,7 +60,7 @@ def test_it_follows_the_exact_mean_and_replicas_stay_equal(hosts):
 def summed(rank: int, code: str, hosts: list[int] | None) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Of some steps: the sum of the reduced gradients, of the own ones, and what codes have lost."""
     model, twin = DistributedDataParallel(network(code), bucket_cap_mb=0.005), network(code)
-    coded = CodedAllReduce(code, hosts)
+    coded = QuantizedAllReduce(code, hosts)
     coded.attach(model)
     draw = torch.Generator().manual_seed(rank)
     reduced = own = torch.zeros(sum(p.numel() for p in twin.parameters()))
@@ -113,7 +113,7 @@ def test_workers_of_one_process_get_what_processes_get(code: str):
 def poisoned(rank: int, code: str) -> tuple[list[bool], bool]:
     """Whether the gradients of each step were finite, where those of the second step on worker 1 are not."""
     model = DistributedDataParallel(nn.Linear(300, 128))
-    coded = CodedAllReduce(code)
+    coded = QuantizedAllReduce(code)
     coded.attach(model)
     finite = []
     for step in range(4):
@@ -142,7 +142,7 @@ def resumed(rank: int) -> tuple[torch.Tensor, torch.Tensor]:
         model(x).square().sum().backward()
         return {name.removeprefix("module."): p.grad for name, p in model.named_parameters()}
 
-    before, after = CodedAllReduce("int4"), CodedAllReduce("int4")
+    before, after = QuantizedAllReduce("int4"), QuantizedAllReduce("int4")
     model, restarted = DistributedDataParallel(network()), DistributedDataParallel(network())
     before.attach(model)
     after.attach(restarted)
@@ -177,7 +177,7 @@ def awkward(rank: int) -> dict[str, float]:
 
     def error(case: str, steps: int = 2, **settings: bool) -> float:
         models = [DistributedDataParallel(Partly(), **settings) for _ in range(2)]
-        coded = CodedAllReduce("int8")
+        coded = QuantizedAllReduce("int8")
         coded.attach(models[0])
         off = 0.0
         for step in range(steps):
@@ -210,4 +210,4 @@ def test_awkward_models_and_loops():
 
 def test_another_code_is_refused():
     with pytest.raises(SettingsError, match="int8"):
-        CodedAllReduce("int5")
+        QuantizedAllReduce("int5")

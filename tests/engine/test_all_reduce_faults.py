@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import CheckpointError, ParameterError, PeerLost
 from tests.processes import outcomes, run
 
@@ -32,7 +32,7 @@ class Given(nn.Module):
 
 
 def wrapped(code, module, hosts=None, **settings):
-    model, coded = DistributedDataParallel(module, **settings), CodedAllReduce(code, hosts)
+    model, coded = DistributedDataParallel(module, **settings), QuantizedAllReduce(code, hosts)
     coded.attach(model)
     return model, coded
 
@@ -98,7 +98,7 @@ def test_outputs_with_a_light_loss_are_fitted(code, outputs):
 def sharded(code, *shapes):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
     model = fully_shard(Given(*shapes), mesh=mesh["shard"])
-    coded = CodedAllReduce(code, mesh=mesh["replicate"])
+    coded = QuantizedAllReduce(code, mesh=mesh["replicate"])
     coded.attach(model)
     return model, coded
 
@@ -199,7 +199,7 @@ def test_residuals_build_up_beside_peaks_and_while_a_parameter_is_unused(code):
 def unusual(rank, code):
     frozen = DistributedDataParallel(Given(SQUARE, SQUARE), find_unused_parameters=True)
     frozen.module.weights[1].requires_grad_(False)
-    coded = CodedAllReduce(code)
+    coded = QuantizedAllReduce(code)
     with pytest.raises(ParameterError, match="group of 1"):
         coded.attach(
             DistributedDataParallel(Given((2,)), process_group=torch.distributed.new_subgroups(1)[0])

@@ -9,7 +9,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.transport.background import Background
 from tests.operations import Operations
 from tests.processes import run
@@ -32,7 +32,7 @@ def counted(rank, code):
     for hosts in (4, 16, 64):
         dist.destroy_process_group()
         dist.init_process_group("fake", rank=1, world_size=hosts, store=FakeStore())
-        coded = CodedAllReduce(code)
+        coded = QuantizedAllReduce(code)
         wrapper = {"parameters_to_ignore": (), "process_group": dist.group.WORLD, "bucket_bytes_cap": 0}
         coded.follow(SimpleNamespace(module=model, **wrapper))
         with Operations() as seen:

@@ -11,7 +11,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import ParameterError
 from tests.engine.test_all_reduce import Partly
 from tests.processes import run
@@ -73,7 +73,7 @@ def trained(rank: int, code: str, hosts: list[int]) -> tuple[Tensor, int]:
     """The parameters, of a model that began differently on each worker, and the bytes that were sent."""
     mesh = mesh_of(len(hosts))
     model = sharded(network(seed=mesh["replicate"].get_local_rank()), mesh)
-    coded = CodedAllReduce(code, hosts, mesh=mesh["replicate"])
+    coded = QuantizedAllReduce(code, hosts, mesh=mesh["replicate"])
     coded.attach(model)
     train(model, [rank])
     return whole(model.parameters()), coded.sent_bytes
@@ -81,7 +81,7 @@ def trained(rank: int, code: str, hosts: list[int]) -> tuple[Tensor, int]:
 
 def sent_unsharded(rank: int, code: str) -> int:
     model = DistributedDataParallel(network())
-    coded = CodedAllReduce(code)
+    coded = QuantizedAllReduce(code)
     coded.attach(model)
     train(model, [rank])
     return coded.sent_bytes
@@ -111,13 +111,13 @@ def summed(rank: int, code: str) -> tuple[Tensor, Tensor, Tensor]:
     """
     mesh = mesh_of()
     model, twin = (sharded(network(bias=False, code=code), mesh) for _ in range(2))
-    coded = CodedAllReduce(code, mesh=mesh["replicate"])
+    coded = QuantizedAllReduce(code, mesh=mesh["replicate"])
     coded.attach(model)
     sums = [torch.zeros(()), torch.zeros(())]
     for step in range(5):
         if step == 2:
             state = coded.state_dict()
-            coded = CodedAllReduce(code, mesh=mesh["replicate"])
+            coded = QuantizedAllReduce(code, mesh=mesh["replicate"])
             coded.attach(model)
             coded.load_state_dict(state)
         for k, network_ in enumerate((model, twin)):
@@ -144,9 +144,9 @@ def awkward(rank: int) -> dict[str, Any]:
     """By case: the reduced gradients and the exact ones of this process's worker, or what is asked."""
     mesh = mesh_of()
 
-    def pair(**how: Any) -> tuple[Any, Any, CodedAllReduce]:
+    def pair(**how: Any) -> tuple[Any, Any, QuantizedAllReduce]:
         model, twin = (sharded(network(), mesh, **how) for _ in range(2))
-        coded = CodedAllReduce("int8", mesh=mesh["replicate"])
+        coded = QuantizedAllReduce("int8", mesh=mesh["replicate"])
         coded.attach(model)
         return model, twin, coded
 
@@ -184,7 +184,7 @@ def awkward(rank: int) -> dict[str, Any]:
     result["thawed"] = both(model, twin)
 
     model, twin = (fully_shard(Partly(), mesh=mesh["shard"]) for _ in range(2))
-    CodedAllReduce("int8", mesh=mesh["replicate"]).attach(model)
+    QuantizedAllReduce("int8", mesh=mesh["replicate"]).attach(model)
     for network_ in (model, twin):
         network_.set_reduce_scatter_unused_params(True)
         network_(batch(rank, 0)[:, :16].repeat(1, 2), rank // 2).square().sum().backward()
@@ -207,7 +207,7 @@ def poisoned(rank: int, code: str) -> tuple[list[bool], bool]:
     """Whether the gradients of each step were finite, where those of the second step in process 1 are not."""
     mesh = mesh_of()
     model = sharded(network(code=code), mesh)
-    coded = CodedAllReduce(code, mesh=mesh["replicate"])
+    coded = QuantizedAllReduce(code, mesh=mesh["replicate"])
     coded.attach(model)
     finite = []
     for step in range(4):
@@ -232,7 +232,7 @@ def refused(rank: int) -> list[str]:
         (network(), None),
     ):
         with pytest.raises(ParameterError) as error:
-            CodedAllReduce("int4", mesh=axis).attach(model)
+            QuantizedAllReduce("int4", mesh=axis).attach(model)
         messages.append(str(error.value))
     return messages
 

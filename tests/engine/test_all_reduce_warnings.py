@@ -7,7 +7,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.engine import all_reduce, reduction
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import SettingsError
 from tests.processes import run
 
@@ -19,7 +19,7 @@ ROWS = torch.arange(256)[:, None] % 2
 def _masked(rank, code, mask):
     model = torch.nn.Linear(255, 256)
     model.weight.register_hook(lambda gradient: gradient * mask)
-    wrapped, coded = DistributedDataParallel(model), CodedAllReduce(code)
+    wrapped, coded = DistributedDataParallel(model), QuantizedAllReduce(code)
     coded.attach(wrapped)
     with patch.object(reduction.logger, "warning") as warning:
         for _ in range(2):
@@ -39,9 +39,9 @@ def test_a_mask_is_kept_or_there_is_a_warning():
 def _hosts(rank):
     for hosts in (2, "01", [0, 0, 1, 1]):
         with pytest.raises(SettingsError, match="2 in all"):
-            CodedAllReduce("int4", hosts)
+            QuantizedAllReduce("int4", hosts)
     with patch.object(all_reduce.logger, "warning") as warning:
-        CodedAllReduce("int4", [1, 1]).close()
+        QuantizedAllReduce("int4", [1, 1]).close()
     return warning.call_count
 
 

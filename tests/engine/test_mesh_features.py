@@ -131,7 +131,7 @@ def evaluated(model: nn.Module, optimizer: Optimizer, batches: list[Tensor]) -> 
         plainly(model, optimizer, [x])
         with torch.no_grad():
             model(x)
-        gossip(optimizer).unite()
+        gossip(optimizer).average_parameters()
 
 
 def in_bfloat16(model: nn.Module, optimizer: Optimizer, batches: list[Tensor]) -> None:

@@ -220,7 +220,7 @@ def own_parts() -> dict[str, Any]:
     optimizer = decentralize(sgd(model), "complete", model=model, **how)
     begun = whole(model)
     train(model, optimizer, 2)
-    gossip(optimizer).unite()
+    gossip(optimizer).average_parameters()
     united = whole(model)
     with averaged(model):
         return {"before": before, "begun": begun, "united": united, "averaged": whole(model)}
@@ -249,7 +249,7 @@ def resumed(averaging: str, folder: Path | None) -> tuple[list[Tensor], list[Ten
     else:
         weights, moments = get_state_dict(model, optimizer)
         dcp.save({"model": weights, "optimizer": moments}, checkpoint_id=place, process_group=group)
-        torch.save(gossip(optimizer).state(), file)
+        torch.save(gossip(optimizer).state_dict(), file)
     train(model, optimizer, 3, first=3)
 
     file.seek(0)
@@ -265,7 +265,7 @@ def resumed(averaging: str, folder: Path | None) -> tuple[list[Tensor], list[Ten
             set_model_state_dict(again, weights)
             other.state.clear()  # as before the first step; torch then takes a step of zeros
             set_optimizer_state_dict(again, other, moments)
-            gossip(other).load(torch.load(file, weights_only=False))
+            gossip(other).load_state_dict(torch.load(file, weights_only=False))
     train(again, other, 3, first=3)
     return whole(model), whole(again), words
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.codecs.tiles import bits_per_number, cut
+from hf_decentral.codecs.tiles import bits_per_number, split_into_chunks
 from hf_decentral.engine.all_reduce import mean_in_codes
 from hf_decentral.engine.reduction import Reduction, SimulatedAllReduce
 from hf_decentral.errors import SettingsError
@@ -58,7 +58,7 @@ def test_tiles_hold_every_number_once(seed, bits):
     shapes, workers = shapes_of(seed), 1 + seed
     flat = {name: noise(seed, math.prod(shape)).abs() + 1 for name, shape in shapes.items()}
     back, held = {name: torch.zeros_like(x) for name, x in flat.items()}, 0
-    for piece in cut(shapes, 20_000, workers, bits):
+    for piece in split_into_chunks(shapes, 20_000, workers, bits):
         tiles = piece.gather(flat, torch.float32)
         assert len(tiles) % workers == 0
         held += tiles.count_nonzero()

@@ -81,7 +81,7 @@ def by_hand(topology: str, averaging: str, order: str) -> tuple[list[Tensor], li
     new = Stacked(topology, averaging=averaging, order=order)
     for p, q in zip(new.params, old.params, strict=True):
         p.data.copy_(q.data)
-    rounds = {**gossip(new.optimizer).state(), "step": 3, "combined": order == "awc"}
+    rounds = {**gossip(new.optimizer).state_dict(), "step": 3, "combined": order == "awc"}
     new.optimizer.load_state_dict({**deepcopy(old.optimizer.state_dict()), "hf_decentral": rounds})
     old.train(9)
     new.train(9)

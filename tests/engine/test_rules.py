@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.averaging.rules import Rule, is_own, split
+from hf_decentral.averaging.rules import Rule, is_worker_local, parse_rules
 from hf_decentral.engine import averaged
 from hf_decentral.engine.attach import replan
 from hf_decentral.errors import MismatchError, SettingsError
@@ -95,7 +95,7 @@ def test_what_is_a_workers_own_is_never_averaged() -> None:
     model, optimizer = stacked("int8; h*: every(2); *: own; body: int4")
     assert [p.shape for p in gossip(optimizer).exchanged] == [model.body.shape]  # the last that fits counts
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
-    gossip(optimizer).unite(model)
+    gossip(optimizer).average_parameters(model)
     assert torch.equal(model.body[0], model.body[1])
     assert not torch.equal(model.head[0], model.head[1])
 
@@ -151,11 +151,11 @@ def test_a_buffer_that_its_module_makes_anew_keeps_its_rule() -> None:
     optimizer = torch.optim.SGD(both.parameters(), lr=0.05)
     how: dict[str, Any] = {"topology": "ring", "transport": Memory(WORKERS)}
     decentralize(optimizer, model=both, averaging="plain; load: own; 1.head: own", **how)
-    assert [is_own(model.head) for model in models] == [False, True]
+    assert [is_worker_local(model.head) for model in models] == [False, True]
     for model in models:  # names are those of each model, too
         model.load = model.load + 1
-    gossip(optimizer).unite(both)
-    assert all(is_own(model.load) for model in models)
+    gossip(optimizer).average_parameters(both)
+    assert all(is_worker_local(model.load) for model in models)
 
 
 def test_averaged_leaves_a_workers_own_alone() -> None:
@@ -177,8 +177,8 @@ def test_seldom_rounds_change_when_the_others_do() -> None:
 
 
 def test_rules_are_read() -> None:
-    assert split("int4") == ("int4", ())
-    assert split("int4; a.*: own; B: every( 8 );c : every(2, top_k(0.1, 0.2));") == (
+    assert parse_rules("int4") == ("int4", ())
+    assert parse_rules("int4; a.*: own; B: every( 8 );c : every(2, top_k(0.1, 0.2));") == (
         "int4",
         (Rule("a.*", "int4", 0), Rule("B", "int4", 8), Rule("c", "top_k(0.1, 0.2)", 2)),
     )
@@ -234,7 +234,9 @@ def test_another_optimizer_brings_its_own_rules() -> None:
     how: dict[str, Any] = {"topology": "ring", "model": model, "transport": Memory(WORKERS)}
     first = decentralize(torch.optim.SGD(model.parameters(), lr=0.05), averaging="plain; *: own", **how)
     again = decentralize(torch.optim.SGD([model.body], lr=0.05), averaging="plain", **how)
-    assert not any(map(is_own, (*model.parameters(), *model.buffers())))  # nothing is left of those before
+    assert not any(
+        map(is_worker_local, (*model.parameters(), *model.buffers()))
+    )  # nothing is left of those before
 
     beside = decentralize(torch.optim.SGD([model.head], lr=0.05), averaging="plain; *: own", **how)
     assert [id(p) for p in gossip(again).exchanged] == [id(model.body)]

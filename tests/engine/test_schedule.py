@@ -188,8 +188,8 @@ def test_a_round_that_is_idle_by_itself_is_begun_again_too() -> None:
             schedule.look(flat, step)
             begun.append(schedule(step + 1))
             if step + 1 == stop:
-                state = schedule.state(stop, combined=False)
+                state = schedule.state_dict(stop, combined=False)
                 schedule = Schedule(above(1.0, inner), Memory(4))
-                schedule.load(state)
+                schedule.load_state_dict(state)
                 assert schedule(stop) == begun[-1]
         assert begun == [inner(k) for k in range(6)]

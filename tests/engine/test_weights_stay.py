@@ -363,7 +363,7 @@ def removed(worker: int) -> tuple[Tensor, Tensor, str]:
         p.grad = torch.full_like(p, float(worker))
     optimizer.step()
     handle = gossip(optimizer)
-    handle.unite(model)
+    handle.average_parameters(model)
     handle.remove()
     common = model[0].weight.detach().clone()
     optimizer.step()

@@ -12,7 +12,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.experiments import paper, report, significance, tables
 from hf_decentral.experiments.compare import TIME_TO_LOSS, verdict
 from hf_decentral.experiments.results import read_run
-from hf_decentral.files import page
+from hf_decentral.files import make_console
 from hf_decentral.text.metrics import bleu
 from tests.text import small_wordnet
 
@@ -126,7 +126,7 @@ def test_computed_times_add_the_transfer_and_say_so(tmp_path, capsys):
         11,
     )
     assert content["times"] == "computed"
-    comparison.show(page())
+    comparison.show(make_console())
     assert "milliseconds a step (computed)" in capsys.readouterr().out
 
 

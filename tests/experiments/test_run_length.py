@@ -16,7 +16,9 @@ def train(length, step_seconds, start=0, spent=0.0, stop=None):
     length.fit(scheduler, 20)
     run = SimpleNamespace(seconds=spent, steps=start, rates=[], validations=[], gathers=0)
     meter = SimpleNamespace(lap=lambda step: None, totals=lambda: {"seconds": run.seconds})
-    plugin = SimpleNamespace(steps=lambda total, start, same: range(start, total), unite=lambda: None)
+    plugin = SimpleNamespace(
+        steps=lambda total, start, same: range(start, total), average_parameters=lambda: None
+    )
 
     def gather(value):
         run.gathers += 1

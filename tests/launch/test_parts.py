@@ -125,11 +125,11 @@ def test_a_dry_run_with_elastic_names_the_lighthouse_and_the_slots(typed):
     ],
 )
 def test_the_default_yields_to_whatever_is_named(monkeypatch, tmp_path, named, in_script, expected):
-    from hf_decentral.trainer.arguments import DecentralizedTrainingArguments, settle
+    from hf_decentral.trainer.arguments import DecentralizedTrainingArguments, resolve_arguments
 
     for name, value in settings.settings_environment(named).items():
         monkeypatch.setenv(name, value)
-    run = settle(DecentralizedTrainingArguments(output_dir=str(tmp_path), **in_script))
+    run = resolve_arguments(DecentralizedTrainingArguments(output_dir=str(tmp_path), **in_script))
     assert (run.topology, run.averaging) == expected
 
 

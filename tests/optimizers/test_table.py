@@ -16,7 +16,7 @@ from hf_decentral.simulator import events
 @pytest.mark.parametrize("name", TABLE)
 def test_its_parts_exist(name: str) -> None:
     algorithm = build(name)
-    assert table.settings_of(algorithm.optimizer) >= set(algorithm.settings)
+    assert table.list_settings(algorithm.optimizer) >= set(algorithm.settings)
     by_events = algorithm.alone and algorithm.averaging != "plain"
     (events.read if by_events else averaging.build)(algorithm.averaging)
     topology.build(algorithm.rounds("ring"), 8)
@@ -28,7 +28,7 @@ def test_its_parts_exist(name: str) -> None:
 @pytest.mark.parametrize("asked", ["ring", "complete"])
 def test_its_parts_fit_together(name: str, asked: str) -> None:
     algorithm = build(name)
-    how = algorithm.how(asked)
+    how = algorithm.to_arguments(asked)
     plan = make_plan(how["topology"], how["order"], how["averaging"], 8, None, 4.0, how["delay"])
     optimizer = table.build(
         algorithm.optimizer, [torch.nn.Parameter(torch.ones(3, 3))], lr=algorithm.lr, **algorithm.settings

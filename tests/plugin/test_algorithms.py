@@ -24,7 +24,7 @@ def trained(worker: int) -> dict[str, tuple[list[float], float, float]]:
     values = {}
     for name in REAL:
         accelerate = accelerator()
-        topology = "ring" if build(name).chooses else None
+        topology = "ring" if build(name).takes_any_topology else None
         plugin = DecentralizedPlugin(topology, algorithm=name).attach(accelerate)
         net = model()
         optimizer = plugin.optimizer(net, lr=0.01)

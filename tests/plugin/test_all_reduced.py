@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.engine import gossip
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from tests.plugin.loops import Run, accelerator, same
@@ -79,7 +79,7 @@ def test_what_does_not_go_together_is_refused_before_training() -> None:
         accelerate.prepare(nn.Linear(2, 2))
     sparse = nn.Sequential(nn.Linear(1, 1), nn.Embedding(3, 2, sparse=True))
     with pytest.raises(ParameterError, match=r"'1'.*sparse"):
-        CodedAllReduce.follow(Mock(), SimpleNamespace(module=sparse))
+        QuantizedAllReduce.follow(Mock(), SimpleNamespace(module=sparse))
     sharded = accelerator()
     sharded.state.distributed_type = DistributedType.FSDP
     sharded.state.fsdp_plugin = SimpleNamespace(fsdp_version=1)

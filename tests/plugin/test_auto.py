@@ -18,7 +18,7 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.trial import LEAST, TRIAL, Trial, idle
+from hf_decentral.plugin.trial import LEAST, TRIAL, Trial, build_idle_topology
 from hf_decentral.timing import Recommendation, plan
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.codec_costs import METHODS
@@ -408,7 +408,12 @@ def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.Chosen:
     chooser = auto.Auto(result, 4, True)
     model = nn.Module()
     decentralize(
-        optimizer, idle("auto", 4), model=model, order=result.order, delay=result.delay, transport=Memory(4)
+        optimizer,
+        build_idle_topology("auto", 4),
+        model=model,
+        order=result.order,
+        delay=result.delay,
+        transport=Memory(4),
     )
     trial = Trial(optimizer, None, lambda trial: None)
     return chooser._best(measured, trial)

@@ -50,7 +50,11 @@ def train(rank, how, net, steps=6, join=None, zero=False, **ddp):
             optimizer.step()
             optimizer.zero_grad()
     accelerator.wait_for_everyone()
-    return {"weights": weights(net), "seen": net.seen, "drifted": plugin and plugin.handler.drifted()}
+    return {
+        "weights": weights(net),
+        "seen": net.seen,
+        "drifted": plugin and plugin.handler.find_drifted_processes(),
+    }
 
 
 def situations(rank):

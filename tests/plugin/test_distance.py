@@ -27,7 +27,7 @@ def distances(rank):
         estimate = estimate_distance(plugin)
     reduced = sum(call.args[0].nbytes for call in spy.call_args_list)
     exact = plugin.distance()
-    plugin.unite()
+    plugin.average_parameters()
     return estimate, exact, reduced, estimate_distance(plugin)
 
 

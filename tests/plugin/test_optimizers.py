@@ -11,7 +11,7 @@ from torch import nn
 
 from hf_decentral.errors import DecentralizedError, ParameterError, SettingsError
 from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
-from hf_decentral.optimizers.table import OPTIMIZERS, build, decay_groups, names, settings_of
+from hf_decentral.optimizers.table import OPTIMIZERS, build, decay_groups, list_settings, names
 
 
 class Small(nn.Module):
@@ -116,9 +116,9 @@ def test_settings_reach_the_optimizer_and_none_is_left_out():
     assert built.defaults["accum"] == 3
     assert built.defaults["horizon"] == "steps"
     assert built.defaults["eps"] == 1e-8
-    assert {"lr", "betas", "accum"} <= settings_of("accumadam")
-    assert "betas" not in settings_of("sgd")
-    assert "params" not in settings_of("muon")
+    assert {"lr", "betas", "accum"} <= list_settings("accumadam")
+    assert "betas" not in list_settings("sgd")
+    assert "params" not in list_settings("muon")
 
 
 @pytest.mark.parametrize("name", ["adam", "adamw", "sgd", "muon", "dadam"])

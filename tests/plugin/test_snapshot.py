@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from hf_decentral.averaging.rules import mark, split
-from hf_decentral.checkpoint.snapshot import frozen, own_memory
+from hf_decentral.averaging.rules import apply_rules, parse_rules
+from hf_decentral.checkpoint.snapshot import clone_state_dict, frozen
 
 
 class Quantized(nn.Linear):
@@ -25,7 +25,7 @@ def test_a_copy_keeps_what_is_tied_and_knows_what_is_frozen() -> None:
     model[2].weight = model[2].bias
     assert frozen(model) == {"1.weight", "1.bias", "1.weight.scale"}
     state = model.state_dict()
-    copied = own_memory(state)
+    copied = clone_state_dict(state)
     assert copied.keys() == state.keys()
     assert copied["2.weight"].data_ptr() == copied["2.bias"].data_ptr()
     for name, value in copied.items():
@@ -36,5 +36,5 @@ def test_a_copy_keeps_what_is_tied_and_knows_what_is_frozen() -> None:
 def test_what_a_worker_froze_of_its_own_is_in_its_snapshot() -> None:
     """Nobody else has it, unlike other frozen weights."""
     model = nn.Linear(2, 3).requires_grad_(False)
-    mark(model, (), split("plain; bias: own")[1])
+    apply_rules(model, (), parse_rules("plain; bias: own")[1])
     assert frozen(model) == {"weight"}

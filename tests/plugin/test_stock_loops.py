@@ -99,8 +99,8 @@ def _language_model(rank: int, ending: str, folder: str) -> dict[str, torch.Tens
         optimizer.step()
         optimizer.zero_grad()
     mine = state(model)
-    if ending == "unite":
-        plugin.unite()
+    if ending == "average_parameters":
+        plugin.average_parameters()
     elif ending == "end_training":
         accelerate.end_training()
     else:  # as the scripts of transformers
@@ -112,7 +112,7 @@ def _language_model(rank: int, ending: str, folder: str) -> dict[str, torch.Tens
     return mine
 
 
-@pytest.mark.parametrize("ending", ["wait_for_everyone", "end_training", "unite"])
+@pytest.mark.parametrize("ending", ["wait_for_everyone", "end_training", "average_parameters"])
 def test_the_model_that_a_loop_saves_in_the_end_is_the_mean(tmp_path: Path, ending: str) -> None:
     replicas = run(3, _language_model, ending, str(tmp_path))
     saved, expected = load_file(tmp_path / "model.safetensors"), mean(replicas)

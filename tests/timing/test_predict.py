@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.tiles import piece_size
+from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.simulator import simulate
 from hf_decentral.timing.candidates import Candidate
@@ -30,7 +30,9 @@ def built(name: str, workers: int):
 def test_codes_of_gradients_travel_in_the_pieces_of_the_engine(rows):
     model = nn.Linear(rows, 124, bias=False, device="meta")
     coded = method(cluster(parameter_bytes=4 * 124 * rows), Candidate(ALLREDUCE, "int4"))
-    assert coded.bucket_bytes == pytest.approx(4 * piece_size(sum(p.numel() for p in model.parameters())))
+    assert coded.bucket_bytes == pytest.approx(
+        4 * choose_chunk_size(sum(p.numel() for p in model.parameters()))
+    )
 
 
 @pytest.mark.parametrize("workers", [8, 16, 32])

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from hf_decentral.topology import Topology, build, spectrum
-from hf_decentral.topology.spectrum import radius, sent
+from hf_decentral.topology.spectrum import count_sent, spectral_radius
 
 
 def hosts_of(sizes: list[int]) -> list[int]:
@@ -72,7 +72,7 @@ def test_no_worker_hears_more_than_one_where_a_round_is_no_mean(hosts: int) -> N
     for round in build("aer", hosts * 4, hosts_of([4] * hosts)).rounds():
         if round.groups is None:
             assert max(len(round.senders(worker)) for worker in range(hosts * 4)) == 1
-        assert max(sent(round)) <= 1.75
+        assert max(count_sent(round)) <= 1.75
 
 
 def test_one_host_takes_its_mean_in_every_round() -> None:
@@ -98,7 +98,7 @@ def test_uneven_hosts_average_in_groups_and_mix(sizes: list[int], random) -> Non
         for group in round.groups or ():
             assert len({hosts[worker] for worker in group}) <= 2
         assert len(set(sizes)) == 1 or round.groups is not None
-    assert radius(product(topology) - 1 / len(hosts)) < 0.9
+    assert spectral_radius(product(topology) - 1 / len(hosts)) < 0.9
 
 
 def test_two_uneven_hosts_are_exact() -> None:

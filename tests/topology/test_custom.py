@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hf_decentral import decentralize
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.topology import Topology, build, custom, every, from_graph, rounds, spectrum, then, without
-from hf_decentral.topology.spectrum import radius
+from hf_decentral.topology.spectrum import spectral_radius
 from hf_decentral.transport import Memory
 
 RING = build("ring", 6)(0).matrix()
@@ -186,7 +186,7 @@ def test_any_connected_graph_mixes_and_keeps_the_mean(workers: int, data: st.Dat
     matrix = topology(0).matrix()
     assert torch.equal(matrix, matrix.T) and bool((matrix >= 0).all())
     torch.testing.assert_close(matrix.sum(1), torch.ones(workers).double(), rtol=0, atol=1e-12)
-    assert radius(matrix - 1 / workers) < 1 - 1e-4
+    assert spectral_radius(matrix - 1 / workers) < 1 - 1e-4
 
 
 def test_a_complete_graph_is_one_mean() -> None:

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology, build, every, spectrum, then, without
-from hf_decentral.topology.shards import by_shards, sharded
-from hf_decentral.topology.spectrum import radius, sent
+from hf_decentral.topology.shards import by_shards, find_sharded_rounds
+from hf_decentral.topology.spectrum import count_sent, spectral_radius
 
 
 def hosts_of(sizes: list[int]) -> list[int]:
@@ -67,7 +67,7 @@ def test_uneven_hosts_keep_the_mean_and_approach_it(sizes: list[int], random) ->
         torch.testing.assert_close(round.matrix().sum(1), ones, rtol=0, atol=1e-12)
         for worker, row in enumerate(round.rows):
             assert len({hosts[sender] for sender, _ in row} | {hosts[worker]}) <= 2
-    assert radius(product(topology) - 1 / len(hosts)) < 0.95
+    assert spectral_radius(product(topology) - 1 / len(hosts)) < 0.95
 
 
 def test_two_uneven_hosts_are_exact() -> None:
@@ -82,7 +82,7 @@ def test_two_uneven_hosts_are_exact() -> None:
 def test_whoever_hears_another_host_does_so_by_shards(hosts: int, each: int) -> None:
     where = hosts_of([each] * hosts)
     topology = build("hierarchical", hosts * each, where)
-    table = sharded(topology)
+    table = find_sharded_rounds(topology)
     for round in topology.rounds():
         shards = table[round.key]
         for worker, row in enumerate(round.rows):
@@ -94,7 +94,7 @@ def test_whoever_hears_another_host_does_so_by_shards(hosts: int, each: int) -> 
                 assert shards[worker].across == ()
             else:
                 assert any(worker in group for group in round.groups or ())
-        assert max(sent(round, shards=shards)) <= 2 - 1 / each
+        assert max(count_sent(round, shards=shards)) <= 2 - 1 / each
         for host in range(hosts):
             mine = [worker for worker in shards if where[worker] == host and shards[worker].across]
             assert sum(1 / len(shards[worker].inside) for worker in mine) in (0, pytest.approx(1.0))
@@ -116,9 +116,11 @@ def test_what_has_no_equal_part_in_two_whole_hosts_travels_as_it_is() -> None:
 def test_only_where_the_topology_says_its_hosts() -> None:
     hosts = [0, 0, 1, 1]
     inner, complete = build("hierarchical", 4, hosts), build("complete", 4, hosts)
-    assert not sharded(complete)
+    assert not find_sharded_rounds(complete)
     assert (
-        sharded(inner).keys() == sharded(every(3, inner)).keys() == sharded(then(complete, 5, inner)).keys()
+        find_sharded_rounds(inner).keys()
+        == find_sharded_rounds(every(3, inner)).keys()
+        == find_sharded_rounds(then(complete, 5, inner)).keys()
     )
-    assert not sharded(without({1}, inner))
+    assert not find_sharded_rounds(without({1}, inner))
     assert then(complete, 5, inner).hosts == every(3, inner).hosts == tuple(hosts)

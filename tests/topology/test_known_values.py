@@ -11,7 +11,12 @@ from hypothesis import strategies as st
 
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.topology import build, spectrum
-from hf_decentral.topology.spectrum import largest_stable_step, left_of_a_round, radius, sent
+from hf_decentral.topology.spectrum import (
+    count_sent,
+    largest_stable_step,
+    measure_contraction,
+    spectral_radius,
+)
 
 FOUR_HOSTS = [i // 4 for i in range(16)]
 
@@ -26,7 +31,7 @@ def test_aer_with_several_workers_a_host_uses_the_network_for_half_of_the_pairs(
     sizes = [sorted(map(len, round.groups or ())) for round in topology.rounds()]
     assert sizes == [[4, 4, 8]] * 4
     assert spectrum(topology).exact == topology.period == 4
-    assert sent(topology(0)) == (1.5,) * 8 + (1.75,) * 8
+    assert count_sent(topology(0)) == (1.5,) * 8 + (1.75,) * 8
 
 
 @pytest.mark.parametrize(("workers", "period"), [(3, 3), (5, 5), (6, 4), (7, 5), (12, 5), (24, 6), (25, 9)])
@@ -114,13 +119,13 @@ def test_a_small_ring_is_complete(workers: int) -> None:
 @settings(max_examples=25, deadline=None)
 def test_the_radius_is_that_of_the_eigenvalues(size: int, seed: int) -> None:
     matrix = torch.randn(size, size, dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
-    assert radius(matrix) == pytest.approx(float(torch.linalg.eigvals(matrix).abs().max()), rel=1e-7)
+    assert spectral_radius(matrix) == pytest.approx(float(torch.linalg.eigvals(matrix).abs().max()), rel=1e-7)
 
 
 def test_the_radius_where_nothing_is_left() -> None:
     shift = torch.diag(torch.ones(3, dtype=torch.float64), 1)
-    assert radius(shift) == 0.0
-    assert radius(torch.eye(3, dtype=torch.float64) + shift[:3, :3]) == pytest.approx(1, abs=1e-9)
+    assert spectral_radius(shift) == 0.0
+    assert spectral_radius(torch.eye(3, dtype=torch.float64) + shift[:3, :3]) == pytest.approx(1, abs=1e-9)
 
 
 @pytest.mark.parametrize("name", ["ring", "one_peer_exponential", "base_graph", "aer"])
@@ -220,7 +225,7 @@ def test_the_largest_stable_step_of_graphs_with_many_neighbours(
     ],
 )
 def test_what_a_redrawn_round_leaves_of_squared_differences(name: str, workers: int, left: float) -> None:
-    assert left_of_a_round(build(name, workers)) == pytest.approx(left, abs=1e-6)
+    assert measure_contraction(build(name, workers)) == pytest.approx(left, abs=1e-6)
 
 
 @pytest.mark.parametrize("sides", [(3, 3), (3, 4), (4, 4), (4, 6), (5, 5), (4, 7), (25, 40)])

@@ -8,7 +8,7 @@ import torch
 from hf_decentral.errors import TopologyError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import TABLE, Hosts, Topology, build, spectrum
-from hf_decentral.topology.spectrum import radius, sent
+from hf_decentral.topology.spectrum import count_sent, spectral_radius
 from tests.cases import each
 
 SIZES = range(1, 34)
@@ -42,7 +42,7 @@ def test_weights_are_doubly_stochastic_and_rows_sorted(name: str) -> None:
                 assert torch.allclose(m.sum(1), ones, atol=1e-12, rtol=0)
                 assert (m >= 0).all()
                 assert all([j for j, _ in row] == sorted({j for j, _ in row}) for row in round.rows)
-                assert max(sent(round)) <= 2 * workers
+                assert max(count_sent(round)) <= 2 * workers
 
     each(served(name), check)
 
@@ -55,7 +55,7 @@ def test_differences_shrink_over_a_period(name: str) -> None:
             product = torch.eye(workers, dtype=torch.float64)
             for round in some(topology):
                 product = round.matrix() @ product
-            assert radius(product - 1.0 / workers) < 1 - 1e-6
+            assert spectral_radius(product - 1.0 / workers) < 1 - 1e-6
 
     each(served(name), check)
 

@@ -10,8 +10,7 @@ import transformers.trainer
 from transformers import BertConfig, BertForSequenceClassification, T5Config, T5ForConditionalGeneration
 
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.plugin import launch
-from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments, losses
 from hf_decentral.trainer.losses import ignores_label_count
 from tests.plugin.test_preemption import SignalAt
 from tests.processes import run
@@ -41,7 +40,7 @@ def first_loss(folder, **how):
     rows = [{"input_ids": [k % 4], "labels": k % 2} for k in range(4)]
     args = DecentralizedTrainingArguments(**runs.settings(folder, max_steps=1, logging_steps=1, **how))
     trainer = DecentralizedTrainer(model, args, train_dataset=rows)
-    with patch.object(launch, "warn_once") as warn:
+    with patch.object(losses, "warn_once") as warn:
         trainer.train()
     return trainer.state.log_history[0]["loss"], "average_tokens_across_devices" in str(warn.call_args_list)
 

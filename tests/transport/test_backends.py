@@ -15,8 +15,8 @@ from hf_decentral import decentralize, gossip
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport.background import Background
 from hf_decentral.transport.groups import Groups, with_gloo
-from hf_decentral.transport.parts import Parts, destroy
-from hf_decentral.transport.processes import Processes, backend, carried_from
+from hf_decentral.transport.parts import Parts, destroy_group
+from hf_decentral.transport.processes import Processes, get_backend, get_comm_device
 from tests.processes import run
 
 CPU, CUDA, XPU = torch.device("cpu"), torch.device("cuda", 1), torch.device("xpu", 0)
@@ -33,12 +33,12 @@ CPU, CUDA, XPU = torch.device("cpu"), torch.device("cuda", 1), torch.device("xpu
 )
 def test_what_carries_which_device(config, backends, places, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(dist, "get_backend_config", lambda group: config)
-    assert tuple(map(backend, (CPU, CUDA, XPU))) == backends
-    assert tuple(map(carried_from, (CPU, CUDA, XPU))) == places
+    assert tuple(map(get_backend, (CPU, CUDA, XPU))) == backends
+    assert tuple(map(get_comm_device, (CPU, CUDA, XPU))) == places
 
 
 def _found(rank: int) -> tuple[str, str]:
-    return backend(CPU), backend(CPU, dist.new_group())
+    return get_backend(CPU), get_backend(CPU, dist.new_group())
 
 
 def test_a_real_group():
@@ -79,7 +79,7 @@ def _released(rank):
     group = dist.new_group()
     dist.barrier()
     dist.destroy_process_group()
-    destroy(group)
+    destroy_group(group)
     return counts
 
 

@@ -75,7 +75,7 @@ def everything(rank):
 
     def average_shards():
         transport = Processes(60, mesh, rounds=False)
-        means.append(transport.average_(torch.tensor([float(rank)])).tolist() + transport.inside(rank))
+        means.append(transport.average_(torch.tensor([float(rank)])).tolist() + transport.gather_shards(rank))
 
     results["sharded"] = count_communicators(average_shards), means[0]
     with stand_in_gpu(), pytest.raises(MismatchError) as refusal:

@@ -14,7 +14,7 @@ from hf_decentral import decentralize, gossip
 from hf_decentral.bench.models import EmulatedGPT2
 from hf_decentral.codecs import tiles
 from hf_decentral.engine import attach, handshake
-from hf_decentral.engine.all_reduce import CodedAllReduce
+from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import Processes, background, collectives
 from tests.processes import run
@@ -62,7 +62,7 @@ def train(device, topology, averaging, hosts, dtype=torch.float32, steps=3, comp
         if topology == "allreduce":
             model, handler = (
                 DistributedDataParallel(model, bucket_cap_mb=0.004),
-                CodedAllReduce(averaging, hosts),
+                QuantizedAllReduce(averaging, hosts),
             )
             handler.attach(model)
             assert any(piece.rank for piece in handler._reductions[""].pieces) == low_bit
@@ -94,7 +94,11 @@ def billion(topology, **options):
         # Separate meta tensors all have address 0, and would count as tied.
         parts = torch.empty(sum(sizes), dtype=torch.bfloat16).split(sizes)
     optimizer = torch.optim.SGD([nn.Parameter(p.view(shape)) for p, shape in zip(parts, shapes, strict=True)])
-    with stand_in_gpu() as gpu, patch.object(attach, "check"), patch.object(handshake, "check"):
+    with (
+        stand_in_gpu() as gpu,
+        patch.object(attach, "check_parameters"),
+        patch.object(handshake, "check_parameters"),
+    ):
         handle = gossip(decentralize(optimizer, topology, hosts=APART, **options))
         optimizer.step()
         seen = observed(gpu, handle, optimizer.step)

@@ -8,7 +8,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-from hf_decentral import CodedAllReduce
+from hf_decentral import QuantizedAllReduce
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, stand_in_gpu
 
@@ -18,7 +18,7 @@ def early_frees():
     model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(3)))
     for module in (*model, model):
         fully_shard(module, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16))
-    coded = CodedAllReduce("int4", mesh=mesh["replicate"])
+    coded = QuantizedAllReduce("int4", mesh=mesh["replicate"])
     coded.attach(model)
     with stand_in_gpu() as gpu:
         streams = {"Stream": lambda *_, **__: Stream(gpu), "current_stream": lambda *_: gpu.current}

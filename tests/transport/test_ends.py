@@ -22,9 +22,12 @@ def in_a_hurry(worker: int) -> list[tuple[float, str]]:
         return []
     round, result = next(iter(topology.build("ring", 2).rounds())), []
     request = Send(round, torch.ones(1, 10))
-    waits = [transport.start(request, 1, 0).settle, transport.behind(transport.start(request, 1, 1).settle)]
+    waits = [
+        transport.start(request, 1, 0).settle,
+        transport.run_in_background(transport.start(request, 1, 1).settle),
+    ]
     for wait in waits[::-1]:  # the first to time out breaks the connections
-        transport.hurry(0.5)
+        transport.shorten_deadline(0.5)
         began = time.monotonic()
         try:
             wait()
@@ -45,11 +48,11 @@ def test_a_process_in_a_hurry_gives_up_what_does_not_come() -> None:
 def forks(worker: int) -> tuple[list[str], float]:
     transport = Processes(deadline_seconds=60)
     request = Send(next(iter(topology.build("ring", 2).rounds())), torch.full((1, 10), float(worker)))
-    pending, behind = transport.start(request, 1, 0), transport.behind(lambda: None)
+    pending, behind = transport.start(request, 1, 0), transport.run_in_background(lambda: None)
     behind()
     here, there = os.pipe()
     if not (child := os.fork()):
-        for wait in (pending.settle, transport.behind(lambda: None), lambda: transport.gather(0)):
+        for wait in (pending.settle, transport.run_in_background(lambda: None), lambda: transport.gather(0)):
             try:
                 wait()
             except LaunchError as error:

@@ -74,7 +74,7 @@ def lose_a_mate(rank: int) -> str:
     if rank:
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(PeerLost) as lost:
-        wire.inside(None)
+        wire.gather_shards(None)
     return str(lost.value)
 
 

@@ -6,7 +6,7 @@ import torch.distributed as dist
 
 from hf_decentral.errors import PeerLost
 from hf_decentral.transport import Processes
-from hf_decentral.transport.lost import of_the_wire
+from hf_decentral.transport.lost import is_connection_error
 from tests.processes import run
 
 
@@ -38,4 +38,4 @@ def test_a_call_that_the_backend_rejects_blames_nobody():
     ],
 )
 def test_which_errors_are_those_of_a_connection(error, expected):
-    assert of_the_wire(error) == expected
+    assert is_connection_error(error) == expected

@@ -11,12 +11,12 @@ import pytest
 import yaml
 
 from hf_decentral import startup
-from hf_decentral.config.hosts import assign_training_hosts, parse_hosts
+from hf_decentral.config import sources
+from hf_decentral.config.hosts import assign_hosts, assign_training_hosts, parse_hosts
 from hf_decentral.config.settings import NAMES
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
-from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from tests.warm import PYTHON
 
@@ -30,7 +30,7 @@ def test_the_first_place_wins_field_by_field(tmp_path: Path, monkeypatch: pytest
     launched = {
         "mpirun_config": {"decentral_topology": "complete", "decentral_accum": 16, "decentral_order": "atc"}
     }
-    monkeypatch.setattr(launch, "launcher_config", lambda: Path(_file(tmp_path / "l.yaml", launched)))
+    monkeypatch.setattr(sources, "launcher_config", lambda: Path(_file(tmp_path / "l.yaml", launched)))
     named = _file(tmp_path / "n.yaml", {"topology": "complete", "accum": 8, "comm_timeout": 30})
     environment = {"DECENTRAL_CONFIG": named, "DECENTRAL_ACCUM": "2", "DECENTRAL_TOPOLOGY": "complete"}
     settings = resolve_settings({"topology": "ring", "accum": None}, environment)
@@ -153,8 +153,9 @@ def test_as_many_hosts_as_workers_keeps_its_released_meaning(caplog: pytest.LogC
 def test_a_single_number_is_that_of_hosts() -> None:
     assert assign_training_hosts(parse_hosts("2"), 6) == (0, 0, 0, 1, 1, 1)
     assert assign_training_hosts(1, 4) == (0,) * 4 and assign_training_hosts(1, 1) == (0,)
-    with pytest.raises(SettingsError, match="divides 4 workers"):
-        assign_training_hosts(3, 4)
+    assert assign_training_hosts(3, 4) == assign_hosts("3", 4) == (0, 0, 1, 2)  # as in every command
+    with pytest.raises(SettingsError, match="5"):
+        assign_training_hosts(5, 4)
     settings = resolve_settings({"hosts": "4"}, {"DECENTRAL_WORKERS_PER_HOST": "1"})
     assert settings.hosts == (1, 1, 1, 1) and "hosts=1,1,1,1 (argument)" in settings.describe()
     assert resolve_settings({"hosts": "4,2"}, {"DECENTRAL_WORKERS_PER_HOST": "1"}).hosts == (
@@ -215,7 +216,7 @@ def test_an_argument_that_is_no_setting() -> None:
 
 
 _SCRIPT = """
-from hf_decentral.plugin.settings import resolve
+from hf_decentral.config.sources import resolve_settings as resolve
 print("FOUND", resolve({}).describe())
 """
 

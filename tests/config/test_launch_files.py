@@ -7,10 +7,10 @@ import torch
 from accelerate.commands.launch import _validate_launch_command, launch_command_parser
 from accelerate.utils import prepare_multi_gpu_env
 
+from hf_decentral.config import sources
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
-from hf_decentral.plugin import launch
 from hf_decentral.plugin.devices import use_cpu
 from tests.scripts.launches import CONFIGS
 
@@ -21,7 +21,7 @@ HEAD = "distributed_type: MULTI_GPU\nmpirun_config:\n  "
 def path(tmp_path, monkeypatch):
     warn_once.cache_clear()
     monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setattr(launch, "launcher_config", lambda: tmp_path / "launch.yaml")
+    monkeypatch.setattr(sources, "launcher_config", lambda: tmp_path / "launch.yaml")
     return tmp_path / "launch.yaml"
 
 

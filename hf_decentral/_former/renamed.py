@@ -1,0 +1,45 @@
+"""Released names that have a plainer one now, in the same module or class. They stay as silent aliases."""
+
+from __future__ import annotations
+
+# By "module" or "module:Class", relative to ``hf_decentral``: the new name of each old one.
+RENAMED: dict[str, dict[str, str]] = {
+    "engine.all_reduce": {"CodedAllReduce": "QuantizedAllReduce"},
+    "engine.consensus": {"unite_moments": "average_moments"},
+    "engine.step:Gossip": {
+        "away": "suspend",
+        "know": "mark_synchronized",
+        "load": "load_state_dict",
+        "mark": "apply_rules",
+        "state": "state_dict",
+        "unite": "average_parameters",
+    },
+    "engine.switch_handler": {"then_idle": "build_gossip_phase"},
+    "optimizers.algorithms:Algorithm": {"chooses": "takes_any_topology", "how": "to_arguments"},
+    "optimizers.table": {"row": "get_row"},
+    "plugin.plugin:DecentralizedPlugin": {
+        "apart": "find_diverged",
+        "fits": "accepts_topology",
+        "naming": "translate_errors",
+        "resume": "restore_choice",
+        "trains": "exchanges_parameters",
+        "unite": "average_parameters",
+    },
+    "files": {"page": "make_console", "plain": "to_jsonable"},
+    "trainer.arguments": {"settle": "resolve_arguments"},
+    "transport.memory:Memory": {
+        "behind": "run_in_background",
+        "hurry": "shorten_deadline",
+        "inside": "gather_shards",
+    },
+    "transport.processes:Processes": {
+        "behind": "run_in_background",
+        "hurry": "shorten_deadline",
+        "inside": "gather_shards",
+    },
+    "transport.wire:Transport": {
+        "behind": "run_in_background",
+        "hurry": "shorten_deadline",
+        "inside": "gather_shards",
+    },
+}
