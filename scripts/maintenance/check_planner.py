@@ -48,7 +48,7 @@ class Arguments:
     steps: int = field(default=12, metadata={"help": "counted steps of a block"})
     seconds: float = field(default=60.0, metadata={"help": "how long each cluster is calibrated"})
     force: bool = field(default=False, metadata={"help": "take calibrations too that would be refused"})
-    say: bool = field(default=False, metadata={"help": "measure nothing"})
+    show: bool = field(default=False, metadata={"help": "measure nothing"})
 
 
 class Compared(NamedTuple):
@@ -94,7 +94,7 @@ class Checked(NamedTuple):
     auto: str
 
     @property
-    def run_in_background(self) -> float:
+    def behind(self) -> float:
         """By how much what ``auto`` takes is slower than the fastest that was measured, relative to it."""
         took = {variant.variant: variant.measured for variant in self.variants}
         return took[self.auto] / min(took.values()) - 1
@@ -230,7 +230,7 @@ def summary(clusters: dict[str, Checked]) -> dict[str, float]:
             for checked in clusters.values()
         ),
         "clusters": len(clusters),
-        "auto_behind": max(checked.run_in_background for checked in clusters.values()),
+        "auto_behind": max(checked.behind for checked in clusters.values()),
     }
 
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from hf_decentral import startup
-from hf_decentral.config import sources
+from hf_decentral.config import sources as config_sources
 from hf_decentral.config.hosts import assign_hosts, assign_training_hosts, parse_hosts
 from hf_decentral.config.settings import NAMES
 from hf_decentral.config.sources import resolve_settings
@@ -30,7 +30,7 @@ def test_the_first_place_wins_field_by_field(tmp_path: Path, monkeypatch: pytest
     launched = {
         "mpirun_config": {"decentral_topology": "complete", "decentral_accum": 16, "decentral_order": "atc"}
     }
-    monkeypatch.setattr(sources, "launcher_config", lambda: Path(_file(tmp_path / "l.yaml", launched)))
+    monkeypatch.setattr(config_sources, "launcher_config", lambda: Path(_file(tmp_path / "l.yaml", launched)))
     named = _file(tmp_path / "n.yaml", {"topology": "complete", "accum": 8, "comm_timeout": 30})
     environment = {"DECENTRAL_CONFIG": named, "DECENTRAL_ACCUM": "2", "DECENTRAL_TOPOLOGY": "complete"}
     settings = resolve_settings({"topology": "ring", "accum": None}, environment)
