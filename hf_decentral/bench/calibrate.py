@@ -11,8 +11,8 @@ from __future__ import annotations
 import gc
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from statistics import fmean
 from typing import Any
@@ -33,14 +33,13 @@ from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import LaunchError
+from hf_decentral.timing.calibration import Measurements, measure_cluster
 from hf_decentral.timing.candidates import Candidate
-from hf_decentral.timing.codec_costs import CodecCosts, codec_costs
-from hf_decentral.timing.describe import describe
-from hf_decentral.timing.gradient_costs import gradient_costs, shapes_of
+from hf_decentral.timing.codec_costs import shapes_of
 from hf_decentral.timing.iteration import DDP_BUCKET, MIB, step_seconds
-from hf_decentral.timing.measured import Measured, Probed, Shapes, content
+from hf_decentral.timing.measured import Measured, content
 from hf_decentral.timing.predict import method
-from hf_decentral.timing.probe import Progress, naming, probe
+from hf_decentral.timing.probe import Progress, naming
 from hf_decentral.timing.timers import Steps, StepTimer
 from hf_decentral.transport.processes import locate_process, number_hosts
 from hf_decentral.transport.stopwatch import read_clock
@@ -72,24 +71,6 @@ def bar(seconds: float, shown: bool) -> Callable[[str], None]:
     return progress
 
 
-@dataclass(frozen=True)
-class Parts:
-    """What was measured of the workers and of the links."""
-
-    steps: list[Steps]
-    costs: list[CodecCosts]
-    probed: Probed
-    about: dict[str, Any]
-    shapes: Shapes = ()
-
-    def measured(self, steps: Sequence[Steps], model: str = "") -> Measured:
-        """A cluster of these links whose workers take such steps; codes cost more with more parameters."""
-        grown = steps[0].parameter_bytes / self.steps[0].parameter_bytes
-        costs = [own.times(grown) for own in self.costs]
-        shapes = self.shapes if grown == 1 else ()
-        return describe(steps, self.probed, costs, model=model, about=self.about, shapes=shapes)
-
-
 def measure(settings: Calibration, keep: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
     """Join the workers and measure them. Collective.
 
@@ -108,15 +89,15 @@ def measure(settings: Calibration, keep: Callable[[dict[str, Any]], object]) -> 
         world = join(settings)
         with naming():
             own = time_steps(settings, world, STEPS_SHARE * settings.seconds, progress)
-            parts = _parts(own, settings, world, progress)
+            measurements = _measure_cluster(own, settings, world, progress)
             loads = world.gather(loaded)
-        parts.about["load"] = loads
-        measured = parts.measured(parts.steps, _model(settings))
-        disturbed = disturbances(parts.steps, parts.probed, measured, loads)
+        measurements.about["load"] = loads
+        measured = measurements.to_measured(measurements.steps, _model(settings))
+        disturbed = disturbances(measurements.steps, measurements.probed, measured, loads)
         if world.workers > 1 and (settings.force or not disturbed):
             lacking = _lacking(measured, _no_steps_with_messages("a worker was killed"))
             keep({"measured": content(lacking), "disturbed": disturbed})
-            measured = _with_overheads(measured, parts, settings, world, progress)
+            measured = _with_overheads(measured, measurements, settings, world, progress)
         return {"measured": content(measured), "disturbed": disturbed}
     finally:
         if dist.is_initialized():
@@ -158,29 +139,32 @@ def _release(device: torch.device) -> None:
         torch.get_device_module(device).empty_cache()
 
 
-def _parts(own: Steps, settings: Calibration, world: World, progress: Progress) -> Parts:
-    """Measure the links and the codes, and gather what all workers measured. Collective."""
-    size, device, places = own.parameter_bytes, world.device, world.gather(locate_process())
-    # A launch file may name the hosts; workers that were started here stand where they were put.
+def _measure_cluster(own: Steps, settings: Calibration, world: World, progress: Progress) -> Measurements:
+    """Measure the links and codecs, and gather the results of all workers. Collective."""
+    device, places = world.device, world.gather(locate_process())
+    # A launch file may name the hosts, but it does not apply to workers that this command started itself.
     counts = None if STARTED in os.environ else resolve_settings({}).hosts
     hosts = assign_training_hosts(counts, world.workers) or number_hosts(places)
-    seconds = LINKS_SHARE * settings.seconds
-    probed = probe(hosts, largest_bytes=size, seconds=seconds, device=device, progress=progress)
     with torch.device("meta"):
         shapes = shapes_of(build(settings).parameters())
-    seconds, together = CODES_SHARE * settings.seconds / 2, partial(world.gather, None)
-    codes = replace(
-        codec_costs(size, device, seconds=seconds, together=together, dtype=own.dtype),
-        gradient_codings=gradient_costs(shapes, world.workers, device, seconds, together, own.dtype),
+    measurements = measure_cluster(
+        world.gather(own),
+        shapes,
+        hosts,
+        device,
+        world.gather,
+        parameter_bytes=own.parameter_bytes,
+        link_seconds=LINKS_SHARE * settings.seconds,
+        codec_seconds=CODES_SHARE * settings.seconds / 2,
+        progress=progress,
     )
-    progress("codes")
     gpu = device.type == "cuda"
     about = {
         "device": str(torch.cuda.get_device_name(device)) if gpu else f"cpu, {psutil.cpu_count()} cores",
         "mixed_precision": os.environ.get("ACCELERATE_MIXED_PRECISION", "no"),
         "machines": sorted({name for name, _ in places}),
     }
-    return Parts(world.gather(own), world.gather(codes), probed, about, shapes)
+    return replace(measurements, about=about)
 
 
 def _model(settings: Calibration) -> str:
@@ -191,7 +175,7 @@ def _model(settings: Calibration) -> str:
 
 
 def _with_overheads(
-    measured: Measured, parts: Parts, settings: Calibration, world: World, progress: Progress
+    measured: Measured, measurements: Measurements, settings: Calibration, world: World, progress: Progress
 ) -> Measured:
     """Add how much longer steps take while workers talk; if that fails, the reason.
 
@@ -209,7 +193,9 @@ def _with_overheads(
                 alone = _ALONE * measured.cluster.law.mean
                 share = seconds / (least + alone)
                 settings = smaller(settings, measured, world.worker, share)
-                there = parts.measured(world.gather(time_steps(settings, world, share * alone, progress)))
+                there = measurements.to_measured(
+                    world.gather(time_steps(settings, world, share * alone, progress))
+                )
             make = partial(Trainee, settings=settings, world=world)
             longer = overheads(there, make, world, seconds, progress)
     except Exception as error:  # whatever it is, what was measured before is worth keeping

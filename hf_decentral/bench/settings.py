@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass
 
 from hf_decentral.bench.namespaces import MOST_HOSTS
+from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.names import Table, split
 from hf_decentral.timing.units import bits_per_second
@@ -28,58 +29,59 @@ MODELS: Table[tuple[int, ...]] = Table(
 SHAPES = ("uniform", "real", "scaled")
 
 
-def _flag(default: Any, help: str, kw_only: bool = False, **look: Any) -> Any:
-    """As ``flag`` of the command line, which stands above this room."""
-    return field(default=default, kw_only=kw_only, metadata={"help": help, "short": "", **look})
-
-
 @dataclass
 class Settings:
     """What both measure, and where."""
 
-    hosts: int | None = _flag(
-        None, "Number of hosts; 4 if left out. Under a launcher (RANK is set): leave it out."
+    hosts: int | None = option(
+        "Number of hosts; 4 if left out. Under a launcher (RANK is set): leave it out.", None, short=""
     )
-    workers_per_host: int | None = _flag(None, "Workers of each host; 1 if left out.")
-    link: str = _flag(
-        "none",
+    workers_per_host: int | None = option("Workers of each host; 1 if left out.", None, short="")
+    link: str = option(
         "Rate of each host's link in both directions, such as 200mbit or 1gbit: every host is then a network "
         "namespace (needs root and iproute2). none: plain processes on loopback. Under a launcher nothing is "
         "shaped; there it names the network's own rate, for ratio_to_limit.",
+        "none",
         metavar="RATE",
+        short="",
     )
-    rate_of: str | None = _flag(None, "Other rates for some hosts: 2=50mbit,3=100mbit.", metavar="LIST")
-    latency: float = _flag(
-        0.0, "Seconds from host to host, one way, such as 0.02; needs --link.", kw_only=True
+    rate_of: str | None = option(
+        "Other rates for some hosts: 2=50mbit,3=100mbit.", None, metavar="LIST", short=""
     )
-    step_seconds: float = _flag(
-        0.0,
+    latency: float = option(
+        "Seconds from host to host, one way, such as 0.02; needs --link.", 0.0, kw_only=True, short=""
+    )
+    step_seconds: float = option(
         "Emulate an accelerator: layers that sleep this long in a step, a third of it forward, the rest "
         "backward. Else --model computes; on few cores it competes with the network for them.",
+        0.0,
+        short="",
     )
-    parameter_bytes: float = _flag(20e6, "Bytes of that model's float32 parameters, such as 20e6.")
-    shapes: str = _flag(
-        "uniform",
+    parameter_bytes: float = option("Bytes of that model's float32 parameters, such as 20e6.", 20e6, short="")
+    shapes: str = option(
         "That model's parameters. uniform: 16 equal matrices, constant gradients. real: those of --model, a "
         "GPT-2, with random gradients. scaled: the same, resized to --parameter-bytes.",
+        "uniform",
         kw_only=True,
+        short="",
     )
-    model: str = _flag("gpt2-tiny", f"One of {', '.join(MODELS.names())}; random data.")
-    batch_size: int = _flag(4, "Rows of a worker's batch.")
-    block_size: int = _flag(64, "Tokens of a row, for gpt2.")
-    slow_worker: str | None = _flag(
-        None,
+    model: str = option(f"One of {', '.join(MODELS.names())}; random data.", "gpt2-tiny", short="")
+    batch_size: int = option("Rows of a worker's batch.", 4, short="")
+    block_size: int = option("Tokens of a row, for gpt2.", 64, short="")
+    slow_worker: str | None = option(
         "Only these workers are ever slow, as 3=2: worker 3 takes twice as long, in every step or at random "
         "ones with --jitter. 3 alone: as long as --slowdown says. Emulated accelerator only.",
+        None,
         metavar="LIST",
+        short="",
     )
-    jitter: float = _flag(
-        0.0, "Chance that a worker is slow in a step, from 0 to 1; emulated accelerator only."
+    jitter: float = option(
+        "Chance that a worker is slow in a step, from 0 to 1; emulated accelerator only.", 0.0, short=""
     )
-    slowdown: float = _flag(1.3, "How many times longer a slow step computes.")
-    seed: int = _flag(0, "Seed of weights, data and slow steps.")
-    emulate_ms: float | None = _flag(None, "Former --step-seconds, in milliseconds.", hidden=True)
-    emulate_mb: float | None = _flag(None, "Former --parameter-bytes, in MB.", hidden=True)
+    slowdown: float = option("How many times longer a slow step computes.", 1.3, short="")
+    seed: int = option("Seed of weights, data and slow steps.", 0, short="")
+    emulate_ms: float | None = option("Former --step-seconds, in milliseconds.", None, hidden=True, short="")
+    emulate_mb: float | None = option("Former --parameter-bytes, in MB.", None, hidden=True, short="")
     apart: bool = False  # these two are flags of a benchmark only
     memory: bool = False
 
@@ -182,24 +184,27 @@ _RANGES = {
 class Benchmark(Settings):
     """What ``hf-decentral bench`` measures."""
 
-    variants: str = _flag(
-        "none,ddp,ddp_tuned,aer,complete",
+    variants: str = option(
         "Ways to train: none (no communication; always measured), ddp (default bucket), ddp:4mb, ddp_tuned "
         "(the best of some buckets, found first), ddp_fp16, ddp_bf16, hsdp, ddp_powersgd, post_local_sgd, "
-        "decent_dp:TOPOLOGY, allreduce+int8 (or int4, int2, int1), and any topology of this package, with "
-        "+AVERAGING, +whole, +fsdp behind it if wanted: aer,'every(8, ring)',aer+int4.",
+        f"decent_dp:TOPOLOGY, allreduce+FORMAT ({', '.join(QUANTIZED)}), and any topology of this package, "
+        "optionally followed by +AVERAGING, +whole or +fsdp: aer,'every(8, ring)',aer+int4.",
+        "none,ddp,ddp_tuned,aer,complete",
         metavar="LIST",
+        short="",
     )
-    blocks: int = _flag(9, "Blocks of each variant; they alternate.")
-    steps: int = _flag(8, "Counted steps of a block; best a multiple of the period of what is compared.")
-    warmup: int = _flag(2, "Steps before them in each block that are not counted.")
-    apart: bool = _flag(False, "For our variants, as if every worker had a host of its own.")
-    memory: bool = _flag(False, "Measure memory and not time: SGD on --memory-mb of parameters.")
-    memory_mb: int = _flag(256, "MiB of parameters in that measurement.")
-    json: str | None = _flag(None, "Write the result there.", metavar="FILE")
-    png: str | None = _flag(None, "Draw the result there (needs matplotlib).", metavar="FILE")
-    profile: str | None = _flag(
-        None, "For a Chrome trace of one more block of each variant, of worker 0.", metavar="FOLDER"
+    blocks: int = option("Blocks of each variant; they alternate.", 9, short="")
+    steps: int = option(
+        "Counted steps of a block; best a multiple of the period of what is compared.", 8, short=""
+    )
+    warmup: int = option("Steps before them in each block that are not counted.", 2, short="")
+    apart: bool = option("For our variants, as if every worker had a host of its own.", False, short="")
+    memory: bool = option("Measure memory and not time: SGD on --memory-mb of parameters.", False, short="")
+    memory_mb: int = option("MiB of parameters in that measurement.", 256, short="")
+    json: str | None = option("Write the result there.", None, metavar="FILE", short="")
+    png: str | None = option("Draw the result there (needs matplotlib).", None, metavar="FILE", short="")
+    profile: str | None = option(
+        "For a Chrome trace of one more block of each variant, of worker 0.", None, metavar="FOLDER", short=""
     )
 
     @property
@@ -213,6 +218,10 @@ class Benchmark(Settings):
 class Calibration(Settings):
     """What ``hf-decentral calibrate`` measures."""
 
-    seconds: float = _flag(60.0, "About how long to measure, without starting and the first steps.")
-    out: str = _flag("cluster.json", "Write the result there.", metavar="FILE")
-    force: bool = _flag(False, "Write it also where repeats differ too much, with its uncertainty.")
+    seconds: float = option(
+        "About how long to measure, without starting and the first steps.", 60.0, short=""
+    )
+    out: str = option("Write the result there.", "cluster.json", metavar="FILE", short="")
+    force: bool = option(
+        "Write it also where repeats differ too much, with its uncertainty.", False, short=""
+    )

@@ -132,11 +132,11 @@ CASES: Cases = {
     "gossip int8": (partial(_gossip, "int8"), 0.1),
     "gossip on shared hosts": (partial(_gossip, "plain", shared_hosts=True), 1e-5),
     **{f"All-Reduce {name}": (partial(_all_reduce, name), FORMATS[name].tolerance) for name in QUANTIZED},
-    "int4 on shared hosts": (partial(_all_reduce, "int4", shared_hosts=True), 0.15),
+    "int4 on shared hosts": (partial(_all_reduce, "int4", shared_hosts=True), FORMATS["int4"].tolerance),
     "int8 under FSDP2 in bf16": (_fsdp, 0.05),
 }
 # Last, since a process keeps its compiled quantizers.
-COMPILED: Cases = {"int4 compiled": (partial(_all_reduce, "int4", compiled=True), 0.15)}
+COMPILED: Cases = {"int4 compiled": (partial(_all_reduce, "int4", compiled=True), FORMATS["int4"].tolerance)}
 
 
 def verify(world: World, cases: Cases = CASES) -> tuple[bool, str]:

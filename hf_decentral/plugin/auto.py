@@ -27,7 +27,15 @@ from hf_decentral.engine.handshake import build_on_all_ranks
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, wrong_checkpoint
 from hf_decentral.log import show
-from hf_decentral.plugin.trial import LEAST, TRIAL, Among, Trial, build_idle_topology, measure_cluster
+from hf_decentral.plugin.trial import (
+    LEAST,
+    TRIAL,
+    Among,
+    Trial,
+    build_idle_topology,
+    describe_trial,
+    measure_trial,
+)
 from hf_decentral.timing import choose
 from hf_decentral.timing.assumed import is_measured
 from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
@@ -179,7 +187,7 @@ class Auto:
         writes = self._settings.write_cluster is not None
         if writes:
             methods = METHODS  # who reads the file may choose among all
-        described = measure_cluster(
+        measurements = measure_trial(
             trial, hosts, [name for name in methods if name in METHODS], gradients=writes
         )
 
@@ -187,7 +195,7 @@ class Auto:
             if wire.local[0] != 0:
                 return None
             try:
-                measured = described()
+                measured = describe_trial(trial, measurements)
                 self._write(measured)
                 return self._best(measured, trial)
             except DecentralizedError as error:

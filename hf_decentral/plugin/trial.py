@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from statistics import median
 from typing import Any
 
-import torch
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
@@ -17,11 +15,9 @@ from hf_decentral.engine import Gossip, gossip
 from hf_decentral.engine.gradients import count_trained_bytes
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
-from hf_decentral.timing.codec_costs import CodecCosts, codec_costs
-from hf_decentral.timing.describe import describe
-from hf_decentral.timing.gradient_costs import gradient_costs, shapes_of
+from hf_decentral.timing.calibration import Measurements, measure_cluster
+from hf_decentral.timing.codec_costs import shapes_of
 from hf_decentral.timing.measured import Measured
-from hf_decentral.timing.probe import probe
 from hf_decentral.timing.timers import Steps, StepTimer
 from hf_decentral.topology.base import Topology
 
@@ -117,49 +113,52 @@ class Trial:
         self._call(self)
 
 
-def measure_cluster(
+def measure_trial(
     trial: Trial, hosts: tuple[int, ...], methods: Sequence[str], gradients: bool = False
-) -> Callable[[], Measured]:
-    """Probe the links, time the codes of these averaging methods, and gather all steps' times. Collective.
+) -> Measurements:
+    """Gather the step times of a trial, then measure the links and the codecs of ``methods``. Collective.
 
     Args:
         gradients: also time the quantizers of All-Reduce.
 
-    Returns:
-        A function that describes the cluster; it raises a SettingsError where a worker has timed nothing.
-
     Raises:
         PeerLost: a worker did not answer.
     """
-    wire = trial.handle.transport
-    device: torch.device = trial.optimizer.param_groups[0]["params"][0].device
-    own = trial.timed()
-    steps: list[Steps] = wire.gather(own)
+    gather = trial.handle.transport.gather
+    params = [p for group in trial.optimizer.param_groups for p in group["params"]]
+    steps: list[Steps] = gather(trial.timed())
     timed = [s for s in steps if s.compute_seconds]
     step = max((median(s.compute_seconds) + median(s.local_seconds) for s in timed), default=0.0)
-    probing = _within(_PROBE_STEPS * step, _PROBE_SECONDS)
-    probed = probe(hosts, largest_bytes=trial.size, seconds=probing, device=device)
-    coding, some = _within(_CODEC_STEPS * step, _CODEC_SECONDS), min(trial.size, _CODED_BYTES)
-    cost = codec_costs(some, device, methods, coding, lambda: wire.gather(None), own.dtype)
-    cost = cost.times(trial.size / some)
-    shapes = shapes_of(p for group in trial.optimizer.param_groups for p in group["params"])
-    if gradients:
-        codings = gradient_costs(shapes, len(hosts), device, coding, lambda: wire.gather(None), own.dtype)
-        cost = replace(cost, gradient_codings=codings)
-    costs: list[CodecCosts] = wire.gather(cost)
+    return measure_cluster(
+        steps,
+        shapes_of(params),
+        hosts,
+        params[0].device,
+        gather,
+        parameter_bytes=trial.size,
+        link_seconds=_within(_PROBE_STEPS * step, _PROBE_SECONDS),
+        codec_seconds=_within(_CODEC_STEPS * step, _CODEC_SECONDS),
+        methods=methods,
+        gradients=gradients,
+        max_codec_bytes=_CODED_BYTES,
+    )
 
-    def described() -> Measured:
-        lacking = [str(worker) for worker, s in enumerate(steps) if not s.compute_seconds]
-        if lacking:
-            raise SettingsError(
-                f"no step of worker{'s' if len(lacking) > 1 else ''} {', '.join(lacking)} could be timed",
-                "a step counts in which the model is not evaluated",
-                "evaluate less often in the first steps",
-            )
-        model = "" if trial.model is None else type(trial.model).__name__
-        return describe(steps, probed, costs, model=model, shapes=shapes)
 
-    return described
+def describe_trial(trial: Trial, measurements: Measurements) -> Measured:
+    """Return the cluster description for the measurements of a trial.
+
+    Raises:
+        SettingsError: a worker has timed no step.
+    """
+    untimed = [str(worker) for worker, s in enumerate(measurements.steps) if not s.compute_seconds]
+    if untimed:
+        raise SettingsError(
+            f"no step of worker{'s' if len(untimed) > 1 else ''} {', '.join(untimed)} could be timed",
+            "only steps without an evaluation are timed",
+            "evaluate less often in the first steps",
+        )
+    model = "" if trial.model is None else type(trial.model).__name__
+    return measurements.to_measured(measurements.steps, model)
 
 
 def _within(value: float, limits: tuple[float, float]) -> float:

@@ -18,7 +18,7 @@ from hf_decentral.engine.bucket import Buckets
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.timing.assumed import STEP_PASSES
-from hf_decentral.timing.gradient_costs import bytes_per_number, transformer_shapes
+from hf_decentral.timing.codec_costs import bytes_per_number, transformer_shapes
 from hf_decentral.timing.measured import Coding, Measured
 from hf_decentral.timing.units import DTYPES
 from hf_decentral.topology.base import Topology
@@ -40,7 +40,8 @@ TOPOLOGIES = (
 )
 """Of two with the same rounds the first is taken."""
 
-AVERAGINGS = (PLAIN, "bf16", "int8", "int4")
+AVERAGINGS = tuple(name for name in FORMATS if name not in GRADIENT_ONLY)
+"""The formats that both gossip and All-Reduce can send."""
 
 MOST_REMEMBERED = 4
 """Rounds of a period for which a method such as CHOCO, which keeps two copies of the parameters for each, is

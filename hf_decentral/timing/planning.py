@@ -13,7 +13,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import NamedTuple
 
-from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, describe_format
+from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, describe_format, for_gossip
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import missing_flag, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
@@ -266,6 +266,7 @@ def _no_gain(others: Sequence[Prediction]) -> str:
 
 
 CURVES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
+_CURVE_FORMATS = (for_gossip(GRADIENT_ONLY[-1]), GRADIENT_ONLY[-1])  # the coarsest of gossip, and of all
 
 
 class Point(NamedTuple):
@@ -315,7 +316,7 @@ def scaling(
         grown = laid_out(measured, hosts, sizes[0])
         compared, _ = candidates(grown, topologies or CURVES, averagings or (PLAIN,))
         if topologies is averagings is None and hosts > 1:
-            compared[1:1] = [Candidate(ALLREDUCE, code) for code in ("int4", "int1")]
+            compared[1:1] = [Candidate(ALLREDUCE, name) for name in _CURVE_FORMATS]
         for candidate in compared if grown.workers > 1 else ():
             step = seconds(grown, candidate)
             points.append(Point(candidate.topology, candidate.averaging, grown.workers, step, alone / step))

@@ -11,7 +11,7 @@ from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine.reduction import Reduction
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.candidates import Candidate, gradient_coding
-from hf_decentral.timing.gradient_costs import gradient_costs
+from hf_decentral.timing.codec_costs import gradient_costs
 from hf_decentral.timing.measured import Coding, read, write
 from hf_decentral.timing.planning import choose, plan
 from hf_decentral.timing.predict import predict

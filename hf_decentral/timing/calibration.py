@@ -1,0 +1,79 @@
+"""Measure the links and codec costs of a running job, for ``calibrate`` and ``topology="auto"``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+import torch
+
+from hf_decentral.timing.codec_costs import METHODS, CodecCosts, codec_costs, gradient_costs
+from hf_decentral.timing.describe import describe
+from hf_decentral.timing.measured import Measured, Probed, Shapes
+from hf_decentral.timing.probe import Progress, probe
+from hf_decentral.timing.timers import Steps
+
+
+@dataclass(frozen=True)
+class Measurements:
+    """The raw step times, codec costs and link measurements of all workers."""
+
+    steps: Sequence[Steps]  # by worker
+    costs: Sequence[CodecCosts]  # by worker
+    probed: Probed
+    shapes: Shapes  # of the trained parameters
+    about: dict[str, Any] = field(default_factory=dict)  # extra information for the cluster file
+
+    def to_measured(self, steps: Sequence[Steps], model: str = "") -> Measured:
+        """Return the cluster description for these step times, with codec costs scaled to their model."""
+        scale = steps[0].parameter_bytes / self.steps[0].parameter_bytes
+        costs = [own.times(scale) for own in self.costs]
+        shapes = self.shapes if scale == 1 else ()
+        return describe(steps, self.probed, costs, model=model, about=self.about, shapes=shapes)
+
+
+def measure_cluster(
+    steps: Sequence[Steps],
+    shapes: Shapes,
+    hosts: Sequence[int],
+    device: torch.device,
+    gather: Callable[[Any], list[Any]],
+    *,
+    parameter_bytes: int,
+    link_seconds: float,
+    codec_seconds: float,
+    methods: Sequence[str] = METHODS,
+    gradients: bool = True,
+    max_codec_bytes: int | None = None,
+    progress: Progress = lambda what: None,
+) -> Measurements:
+    """Probe the links and time the codecs on every worker. Collective.
+
+    Args:
+        steps: the step times of each worker.
+        shapes: the shapes of the trained parameters.
+        hosts: the host of each worker.
+        gather: returns a value from every worker.
+        link_seconds: the time budget for the links.
+        codec_seconds: the time budget for gossip's codecs, and again for All-Reduce's quantizers.
+        methods: the averaging methods whose codecs are timed.
+        gradients: whether to time All-Reduce's quantizers too.
+        max_codec_bytes: time the codecs on at most this many bytes, and scale the result.
+
+    Raises:
+        PeerLost: a worker did not answer.
+    """
+    probed = probe(
+        hosts, largest_bytes=parameter_bytes, seconds=link_seconds, device=device, progress=progress
+    )
+    barrier, dtype = partial(gather, None), steps[0].dtype
+    timed_bytes = min(parameter_bytes, max_codec_bytes or parameter_bytes)
+    costs = codec_costs(timed_bytes, device, methods, codec_seconds, barrier, dtype)
+    costs = costs.times(parameter_bytes / timed_bytes)
+    if gradients:
+        quantizers = gradient_costs(shapes, len(hosts), device, codec_seconds, barrier, dtype)
+        costs = replace(costs, gradient_codings=quantizers)
+    progress("codecs")
+    return Measurements(steps, gather(costs), probed, shapes)
