@@ -38,12 +38,35 @@ from hf_decentral.rounds import Order
 
 topology.build("then(complete, 500, base_graph(2))", 8)
 algorithms.build("choco")
-table.row("dadam")
-for build in (averaging.build, algorithms.build, table.row, lambda name: topology.build(name, 8)):
+table.get_row("dadam")
+for build in (averaging.build, algorithms.build, table.get_row, lambda name: topology.build(name, 8)):
     try:
         build("rinf")
     except SettingsError:
         pass
 assert not {"torch", "numpy"} & {*sys.modules}
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_topologies_load_on_demand_and_submodules_do_not_hide_functions() -> None:
+    program = """
+import sys
+from importlib import import_module
+from hf_decentral import topology
+
+def loaded():
+    return {name.rpartition(".")[2] for name in sys.modules if name.startswith("hf_decentral.topology.")}
+
+assert loaded() == {"base", "combinators", "expression"}
+assert topology.TABLE["torus"].serves(9) and not topology.TABLE["hypercube"].serves(9)
+topology.build("ring", 8)
+assert loaded() == {"base", "combinators", "expression", "static"}
+module = import_module("hf_decentral.topology.spectrum")  # the module first
+assert topology.spectrum is module.spectrum
+function = topology.custom  # the function first
+assert function is topology.custom is import_module("hf_decentral.topology.custom").custom
+from hf_decentral.topology import *
+assert custom is function and spectrum is module.spectrum
 """
     subprocess.run([sys.executable, "-c", program], check=True)

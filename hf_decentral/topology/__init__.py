@@ -1,104 +1,124 @@
-"""Who averages with whom: one family a file, one row a topology.
+"""Topologies, which say who averages with whom. Each family has one file, and each topology a table row.
 
-A topology is a pure function from the number of a step to a :class:`~hf_decentral.rounds.Round`.
+A topology is a pure function from a step number to a :class:`~hf_decentral.rounds.Round`. A family's file is
+imported when one of its topologies is built.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from types import ModuleType
+from typing import TYPE_CHECKING
 
+from hf_decentral._later import later
 from hf_decentral.errors import TopologyError
-from hf_decentral.names import Row, Table
+from hf_decentral.names import Row, Table, imported
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
-from hf_decentral.topology.base_graph import base_graph
 from hf_decentral.topology.combinators import above, every, lazy, rounds, then, without
-from hf_decentral.topology.custom import custom, from_graph
-from hf_decentral.topology.equitopo import d_equistatic, u_equistatic
-from hf_decentral.topology.exponential import one_peer_exponential, static_exponential
 from hf_decentral.topology.expression import evaluate
-from hf_decentral.topology.hierarchical import aer, hierarchical
-from hf_decentral.topology.redrawn import random_groups, random_matching, random_ring
-from hf_decentral.topology.spectrum import Spectrum, spectrum
-from hf_decentral.topology.static import (
-    complete,
-    hypercube,
-    hypercube_serves,
-    ring,
-    star,
-    torus,
-    torus_serves,
-)
+
+if TYPE_CHECKING:
+    from hf_decentral.topology.custom import custom, from_graph
+    from hf_decentral.topology.spectrum import Spectrum, spectrum
+
+_LAZY = {"custom": "custom", "from_graph": "custom", "spectrum": "spectrum", "Spectrum": "spectrum"}
+
+
+class _Package(ModuleType):
+    """Keeps ``topology.custom`` and ``topology.spectrum`` functions when their modules are imported."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        # Python binds each imported submodule on its package, which would hide the function of that name.
+        if not (name in _LAZY and isinstance(value, ModuleType)):
+            super().__setattr__(name, value)
+
+
+sys.modules[__name__].__class__ = _Package
+__getattr__ = later(__name__, _LAZY)
 
 
 @dataclass(frozen=True)
 class Entry(Row):
-    """One row of the table; ``make(workers, hosts, *numbers)`` gives the topology."""
+    """One row of the table; ``make(workers, hosts, *arguments)`` returns the topology."""
 
-    # Whether a period ends in the exact mean for any number of workers, with one worker a host.
+    # Whether a period ends in the exact mean for any number of workers, with one worker per host.
     exact: bool = False
-    # Whether it is there for so many workers; with others `make` raises a TopologyError.
+    # Whether it supports a number of workers; for other numbers `make` raises a TopologyError.
     serves: Callable[[int], bool] = lambda workers: True
     drawn: bool = False  # whether it is random
-    seed_at: int = 0  # which of its numbers is the seed then
+    seed_at: int = 0  # if so, the position of the seed among its arguments
 
 
 TABLE = Table(
     "topology",
     {
         "aer": Entry(
-            aer, "alternating exponential ring: inside hosts and between pairs of hosts in turns", exact=True
+            ".topology.hierarchical.aer",
+            "alternating exponential ring: inside hosts and between pairs of hosts in turns",
+            exact=True,
         ),
         "base_graph": Entry(
-            base_graph,
-            "Base-(k+1) graph, k peers a round, exact for any number of workers: base_graph(k)",
+            ".topology.base_graph.base_graph",
+            "Base-(k+1) graph, k peers per round, exact for any number of workers: base_graph(k)",
             (1,),
             exact=True,
         ),
-        "complete": Entry(complete, "everybody with everybody: the exact mean in every round", exact=True),
+        "complete": Entry(
+            ".topology.static.complete", "the exact mean of all workers in every round", exact=True
+        ),
         "d_equistatic": Entry(
-            d_equistatic,
+            ".topology.equitopo.d_equistatic",
             "about ln n directed neighbours at random distances: d_equistatic(seed, graphs)",
             (0, 0),
             drawn=True,
         ),
         "hierarchical": Entry(
-            hierarchical,
+            ".topology.hierarchical.hierarchical",
             "pairs of hosts take their mean; a worker sends only its shard over the network",
             exact=True,
         ),
         "hypercube": Entry(
-            hypercube, "all log2 n neighbours of a hypercube at once; 2^r workers", serves=hypercube_serves
+            ".topology.static.hypercube",
+            "all log2 n neighbours of a hypercube at once; 2^r workers",
+            serves=lambda workers: imported(".topology.static.is_power_of_two")(workers),
         ),
-        "one_peer_exponential": Entry(one_peer_exponential, "one peer a round, at distances 1, 2, 4, ..."),
+        "one_peer_exponential": Entry(
+            ".topology.exponential.one_peer_exponential", "one peer per round, at distances 1, 2, 4, ..."
+        ),
         "random_groups": Entry(
-            random_groups,
+            ".topology.redrawn.random_groups",
             "means of groups, reshuffled in every round: random_groups(size, seed)",
             (4, 0),
             drawn=True,
             seed_at=1,
         ),
         "random_matching": Entry(
-            random_matching,
+            ".topology.redrawn.random_matching",
             "pairs that are redrawn in every round: random_matching(seed)",
             (0,),
             drawn=True,
         ),
         "random_ring": Entry(
-            random_ring,
+            ".topology.redrawn.random_ring",
             "a ring whose order is redrawn in every round: random_ring(seed)",
             (0,),
             drawn=True,
         ),
-        "ring": Entry(ring, "a third from each side; mixes slowly"),
-        "star": Entry(star, "worker 0 with all others, who hear nobody else"),
-        "static_exponential": Entry(static_exponential, "all peers at distances 1, 2, 4, ... in every round"),
+        "ring": Entry(".topology.static.ring", "two neighbours, each with weight 1/3; mixes slowly"),
+        "star": Entry(".topology.static.star", "worker 0 is the only neighbour of every other worker"),
+        "static_exponential": Entry(
+            ".topology.exponential.static_exponential", "all peers at distances 1, 2, 4, ... in every round"
+        ),
         "torus": Entry(
-            torus, "a fifth from each of four neighbours on a grid; a x b workers", serves=torus_serves
+            ".topology.static.torus",
+            "four neighbours on a grid, each with weight 1/5; a x b workers",
+            serves=lambda workers: imported(".topology.static.fills_torus")(workers),
         ),
         "u_equistatic": Entry(
-            u_equistatic,
+            ".topology.equitopo.u_equistatic",
             "about 2 ln n neighbours at random distances, symmetric: u_equistatic(seed, graphs)",
             (0, 0),
             drawn=True,

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import reduce
 from itertools import count
+from typing import TYPE_CHECKING
 
 from hf_decentral.errors import TopologyError
 from hf_decentral.rounds import Round
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 Hosts = Sequence[int] | None
 """The host of each worker as a plain number; None stands for one worker a host."""
@@ -89,6 +94,11 @@ class Topology:
     def rounds(self, count: int | None = None) -> tuple[Round, ...]:
         """The first ``count`` rounds; by default one period, or 64 rounds where there is none."""
         return tuple(self.at(step) for step in range(count or self.period or 64))
+
+
+def compose_rounds(matrices: Iterable[Tensor]) -> Tensor:
+    """The weights of several rounds, one after the other, as one matrix."""
+    return reduce(lambda before, weights: weights @ before, matrices)
 
 
 def cannot_serve(name: str, workers: int, needs: str, serves: Callable[[int], bool]) -> TopologyError:

@@ -9,8 +9,7 @@ from math import gcd, inf
 
 from hf_decentral.errors import SettingsError, nobody_left, out_of_range
 from hf_decentral.rounds import Round
-from hf_decentral.topology.base import Topology
-from hf_decentral.topology.spectrum import compose_rounds
+from hf_decentral.topology.base import Topology, compose_rounds
 
 _LONGEST = 1_000_000  # steps of a period, which are looked at one by one
 

@@ -8,9 +8,10 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import TopologyError, out_of_range
-from hf_decentral.rounds import Round, Row
-from hf_decentral.topology.base import Topology
-from hf_decentral.topology.spectrum import compose_rounds, spectral_radius
+from hf_decentral.rounds import Round
+from hf_decentral.topology.base import Topology, compose_rounds
+from hf_decentral.topology.spectrum import spectral_radius
+from hf_decentral.topology.static import metropolis
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -46,28 +47,6 @@ def from_graph(graph: Any, workers: int | None = None, name: str | None = None) 
     if len(part) < count:
         raise not_connected(sorted(part), sorted(set(range(count)) - part))
     return Topology.cycle(name or f"graph-{round.key}", [round])
-
-
-def metropolis(workers: int, edges: Iterable[Edge]) -> Round:
-    """Metropolis-Hastings weights: ``w_ij = 1 / (1 + max(d_i, d_j))`` on an edge, ``d`` the number of edges
-    at a worker, which keeps the rest. Symmetric and doubly stochastic on any graph.
-
-    Args:
-        edges: each once, and none from a worker to itself.
-    """
-    beside: list[list[int]] = [[] for _ in range(workers)]
-    for i, j in edges:
-        beside[i].append(j)
-        beside[j].append(i)
-    degree = [len(others) for others in beside]
-    rows: list[Row] = []
-    for i, others in enumerate(beside):
-        most = 1 / (1 + degree[i])
-        row = {j: 1 / (1 + max(degree[i], degree[j])) for j in others}
-        # Written so that a worker among others with no more edges has equal weights to the last bit.
-        row[i] = most + sum(most - weight for weight in row.values())
-        rows.append(tuple(sorted(row.items())))
-    return Round(tuple(rows))
 
 
 def find_reachable(following: Sequence[Iterable[int]], start: int) -> set[int]:

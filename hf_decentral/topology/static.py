@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from math import isqrt
 
-from hf_decentral.rounds import Round
+from hf_decentral.rounds import Round, Row
 from hf_decentral.topology.base import Hosts, Topology, cannot_serve, shifted
-from hf_decentral.topology.custom import metropolis
 
 
 def ring(workers: int, hosts: Hosts = None) -> Topology:
@@ -27,20 +27,42 @@ def star(workers: int, hosts: Hosts = None) -> Topology:
     return Topology.cycle("star", [metropolis(workers, ((0, i) for i in range(1, workers)))])
 
 
+def metropolis(workers: int, edges: Iterable[tuple[int, int]]) -> Round:
+    """Metropolis-Hastings weights: ``w_ij = 1 / (1 + max(d_i, d_j))`` on an edge, ``d`` the number of edges
+    at a worker, which keeps the rest. Symmetric and doubly stochastic on any graph.
+
+    Args:
+        edges: each once, and none from a worker to itself.
+    """
+    beside: list[list[int]] = [[] for _ in range(workers)]
+    for i, j in edges:
+        beside[i].append(j)
+        beside[j].append(i)
+    degree = [len(others) for others in beside]
+    rows: list[Row] = []
+    for i, others in enumerate(beside):
+        most = 1 / (1 + degree[i])
+        row = {j: 1 / (1 + max(degree[i], degree[j])) for j in others}
+        # Written so that a worker among others with no more edges has equal weights to the last bit.
+        row[i] = most + sum(most - weight for weight in row.values())
+        rows.append(tuple(sorted(row.items())))
+    return Round(tuple(rows))
+
+
 def hypercube(workers: int, hosts: Hosts = None) -> Topology:
     """``1 / (r + 1)`` from oneself and from each of the ``r`` workers whose number differs in one bit.
 
     There are ``2^r`` workers; the hosts do not matter. Second eigenvalue ``1 - 2 / (r + 1)``.
     """
-    if not hypercube_serves(workers):
-        raise cannot_serve("hypercube", workers, "a power of two of workers", hypercube_serves)
+    if not is_power_of_two(workers):
+        raise cannot_serve("hypercube", workers, "a power of two of workers", is_power_of_two)
     bits = [1 << bit for bit in range(workers.bit_length() - 1)]
     weight = 1 / (len(bits) + 1)
     rows = [tuple((j, weight) for j in sorted([i, *(i ^ bit for bit in bits)])) for i in range(workers)]
     return Topology.cycle("hypercube", [Round(tuple(rows))])
 
 
-def hypercube_serves(workers: int) -> bool:
+def is_power_of_two(workers: int) -> bool:
     """Whether it is a power of two."""
     return workers & (workers - 1) == 0
 
@@ -55,7 +77,7 @@ def torus(workers: int, hosts: Hosts = None) -> Topology:
         return Topology.cycle("torus", [Round.identity(1)])
     a, b = _sides(workers)
     if a == 1:
-        raise cannot_serve("torus", workers, "a x b workers, a and b 3 or more", torus_serves)
+        raise cannot_serve("torus", workers, "a x b workers, a and b 3 or more", fills_torus)
     rows = []
     for i in range(workers):
         row, column = divmod(i, b)
@@ -65,7 +87,7 @@ def torus(workers: int, hosts: Hosts = None) -> Topology:
     return Topology.cycle("torus", [Round(tuple(rows))])
 
 
-def torus_serves(workers: int) -> bool:
+def fills_torus(workers: int) -> bool:
     """Whether so many workers fill a grid."""
     return workers == 1 or _sides(workers)[0] > 1
 

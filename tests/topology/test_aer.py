@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from hf_decentral.topology import Topology, build, spectrum
-from hf_decentral.topology.spectrum import count_sent, spectral_radius
+from hf_decentral.topology.spectrum import spectral_radius
+from hf_decentral.topology.traffic import count_sent
 
 
 def hosts_of(sizes: list[int]) -> list[int]:

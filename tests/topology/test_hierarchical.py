@@ -11,7 +11,8 @@ from torch import Tensor
 from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology, build, every, spectrum, then, without
 from hf_decentral.topology.shards import by_shards, find_sharded_rounds
-from hf_decentral.topology.spectrum import count_sent, spectral_radius
+from hf_decentral.topology.spectrum import spectral_radius
+from hf_decentral.topology.traffic import count_sent
 
 
 def hosts_of(sizes: list[int]) -> list[int]:

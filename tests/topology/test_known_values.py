@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.topology import build, spectrum
 from hf_decentral.topology.spectrum import (
-    count_sent,
     largest_stable_step,
     measure_contraction,
     spectral_radius,
 )
+from hf_decentral.topology.traffic import count_sent
 
 FOUR_HOSTS = [i // 4 for i in range(16)]
 

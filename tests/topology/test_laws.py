@@ -8,7 +8,8 @@ import torch
 from hf_decentral.errors import TopologyError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import TABLE, Hosts, Topology, build, spectrum
-from hf_decentral.topology.spectrum import count_sent, spectral_radius
+from hf_decentral.topology.spectrum import spectral_radius
+from hf_decentral.topology.traffic import count_sent
 from tests.cases import each
 
 SIZES = range(1, 34)
