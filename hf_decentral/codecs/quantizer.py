@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -135,3 +136,28 @@ class Quantizer:
         same = torch.equal(third, Quantizer(self._bits, self._height, self._width).decode(message, 1 / 3))
         if not (same and residual.add_(third, alpha=3).sub_(tiles).abs_().max() < 1e-5):
             raise ArithmeticError("the compiled kernels disagree with eager torch")
+
+
+class TileQuantizer(Protocol):
+    """The interface of a gradient format's quantizer."""
+
+    def encode(self, tiles: Tensor, residual: Tensor, *state: Any, **options: Any) -> Tensor:
+        """Return the message for ``tiles + residual``, and leave its error in ``residual``."""
+
+    def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
+        """Return ``weight`` times the tiles of a message, in float32."""
+
+    def scales(self, message: Tensor) -> Tensor:
+        """Return the scales of a message; one is not finite if an element was not."""
+
+
+def make_quantizer(bits: int, rank: int, height: int, width: int, device: torch.device) -> TileQuantizer:
+    """Return a new quantizer for the tiles of a chunk, given its ``bits``, ``rank`` and tile shape.
+
+    With a ``rank`` above 0, its ``encode`` also takes the tiles' norms.
+    """
+    if rank:
+        from hf_decentral.codecs.low_bit import LowBitQuantizer  # only int1 and int2 need it
+
+        return LowBitQuantizer(bits, rank, height, width, device)
+    return Quantizer(bits, height, width)
