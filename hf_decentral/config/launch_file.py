@@ -79,7 +79,7 @@ def _is_set(path: Path, key: str, value: Any) -> bool:
     return True
 
 
-def _keys(content: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def _iterate_keys(content: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield each key with its section, which is empty at the top level."""
     for key, value in content.items():
         yield "", str(key)
@@ -89,7 +89,7 @@ def _keys(content: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 def _check_other_keys(path: Path, content: dict[str, Any], names: Sequence[str]) -> None:
     """Check the keys that this package does not read: Accelerate accepts anything inside a section."""
-    for section, key in _keys(content):
+    for section, key in _iterate_keys(content):
         is_read = section in ("", _SECTION)
         if is_read and key.startswith(PREFIX):
             continue

@@ -51,7 +51,7 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
     if base == ALLREDUCE and asked:
         raise SettingsError(
             f"algorithm={name!r} was given with topology='allreduce'",
-            "expected one of them: All-Reduce is the stock Trainer's, without neighbours",
+            "expected one of them: the algorithms gossip, and All-Reduce does not",
             "leave the algorithm out for the baseline, or name a topology such as 'aer'",
         )
     rounds = algorithm.rounds(Settings.topology if base == ALLREDUCE else base)
@@ -60,7 +60,7 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
         raise SettingsError(
             f"algorithm={name!r} was given with topology={base!r}",
             f"expected its own rounds, {rounds!r}",
-            "leave the topology out, and set the period for a round in every so many steps"
+            "leave the topology out, and set the steps between rounds with period"
             if "{period}" in algorithm.topology
             else "leave one of them out",
         )
@@ -81,7 +81,7 @@ def _reconcile_hosts(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
     elif size is not None and ranks["workers_per_host"] <= ranks["hosts"]:
         raise SettingsError(
             f"workers_per_host={size} was given with hosts={hosts}",
-            "it goes with a number of hosts",
+            "expected hosts as a single number",
             f"give hosts=2 for two hosts with {size} workers each, or leave both out to have the hosts found",
         )
 
@@ -105,7 +105,7 @@ def _reconcile_auto(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
         if ranks["cluster"] <= ranks["topology"]:
             raise SettingsError(
                 f"cluster={values['cluster']!r} was given with topology={values['topology']!r}",
-                "what is known of the cluster serves the choice of a topology",
+                "a cluster file is only used to choose a topology",
                 "give topology='auto', or leave the cluster out",
             )
         values["cluster"] = None

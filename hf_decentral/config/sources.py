@@ -28,7 +28,7 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
     """Return the settings of a run, checked one by one and against each other.
 
     Args:
-        explicit: arguments; None stands for one that was not given.
+        explicit: arguments; None means not given.
         environment: None: that of this process.
 
     Raises:

@@ -1,4 +1,4 @@
-"""What one host finds out about newcomers: whether they can be reached, and whether they fail to join.
+"""Test whether new hosts can be reached, and count their failed joins.
 
 It only publishes its findings in its status. The rules in ``quorum`` decide, alike on all hosts.
 """
@@ -35,9 +35,9 @@ class Reachability:
         self._timeout = min(_CONNECT_SECONDS, config.comm_timeout)
         self._stores: list[object] = []
         self._tests: dict[str, list[str]] = {}  # by store; empty until the outcome is known
-        self._listen(own_address(config.lighthouse))
+        self._open_store(own_address(config.lighthouse))
 
-    def _listen(self, address: str) -> None:
+    def _open_store(self, address: str) -> None:
         store, self._status.store = open_store(address)
         self._stores.append(store)  # a group may be forming on an earlier one
 
@@ -53,7 +53,7 @@ class Reachability:
         for store in due - set(self._tests):
             arguments = store, self._tests.setdefault(store, [])
             threading.Thread(
-                target=self._test, args=arguments, name="hf_decentral probe", daemon=True
+                target=self._test_connection, args=arguments, name="hf_decentral probe", daemon=True
             ).start()
         self.publish()
 
@@ -61,7 +61,7 @@ class Reachability:
         """Put the outcomes into the status."""
         self._status.reached = {store: test[0] for store, test in self._tests.items() if test}
 
-    def _test(self, store: str, outcome: list[str]) -> None:
+    def _test_connection(self, store: str, outcome: list[str]) -> None:
         for attempt in range(_TRIES):
             time.sleep(_RETRY_SECONDS if attempt else 0)
             try:
@@ -83,7 +83,7 @@ class Reachability:
                     # Numeric only: looking up a name would hold up the quorum.
                     own = source_address(str(ipaddress.ip_address(split_address(host.store)[0])))
                     if not ipaddress.ip_address(own).is_loopback:
-                        self._listen(own)
+                        self._open_store(own)
                         return
 
     def close(self) -> None:

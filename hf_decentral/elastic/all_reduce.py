@@ -1,4 +1,4 @@
-"""The mean of the gradients over the live hosts, overlapped with backward and repeated after a failure."""
+"""Average gradients over the live hosts during backward, and repeat the exchange after a failure."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from hf_decentral.errors import ParameterError
 logger = logging.getLogger(__name__)
 
 
-class _Offers:
+class _GradientHooks:
     """Passes gradients from autograd's or DDP's hooks to the mean of the backward pass under way."""
 
     def __init__(self) -> None:
         self.mean: GradientMean | None = None
         self.names: dict[int, str] = {}
 
-    def accumulated(self, p: Tensor) -> None:
+    def on_accumulate(self, p: Tensor) -> None:
         if self.mean is not None:
             self.mean.offer(self.names[id(p)], p.grad)
 
@@ -49,7 +49,7 @@ class _Offers:
 
 
 class ElasticAllReduce(ElasticHandler):
-    """All hosts hold the same weights.
+    """All-Reduce of gradients over the live hosts, which therefore hold the same weights.
 
     Attributes:
         loss_offset: the mean of all processes' losses minus this one's, summed until the caller resets it.
@@ -58,7 +58,7 @@ class ElasticAllReduce(ElasticHandler):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.loss_offset = 0.0
-        self._offers = _Offers()
+        self._gradient_hooks = _GradientHooks()
         self._mean: GradientMean | None = None
         self._reduced = self._rates_differ = self._in_backward = self._queued = False
         self._overlaps, self._wants_check = True, False
@@ -68,18 +68,22 @@ class ElasticAllReduce(ElasticHandler):
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Send each bucket on as soon as it is averaged inside the host."""
         if self.config.workers > 1:  # launchers also wrap a single process, where autograd's hooks send
-            model.register_comm_hook(self._offers, comm_hook)
+            model.register_comm_hook(self._gradient_hooks, comm_hook)
 
-    def _install(self) -> None:
-        self._offers.names = {id(p): name for name, p in self._params.items()}
+    def _register_hooks(self) -> None:
+        self._gradient_hooks.names = {id(p): name for name, p in self._params.items()}
         self._buffers = Buffers(self.models)
         params: list[Any] = list(self._params.values())
-        self._hooks += [p.register_post_accumulate_grad_hook(self._notice_gradient) for p in params]
+        self._hooks += [
+            p.register_post_accumulate_grad_hook(self._average_after_extra_backward) for p in params
+        ]
         if self.config.workers == 1:
-            self._hooks += [p.register_post_accumulate_grad_hook(self._offers.accumulated) for p in params]
+            self._hooks += [
+                p.register_post_accumulate_grad_hook(self._gradient_hooks.on_accumulate) for p in params
+            ]
 
     def begin_step(self, step: int) -> None:
-        """Also expect new gradients."""
+        """Admit new hosts, and expect the gradients of a new step."""
         super().begin_step(step)
         self._reduced = self._queued = False
         self._step, self._losses = step, []
@@ -99,7 +103,7 @@ class ElasticAllReduce(ElasticHandler):
                 self._membership.regroup(str(error))
                 return count
 
-        return self._lead(gather)
+        return self._run_on_first_process(gather)
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Keep the loss, whose mean over all hosts is sent with the gradients."""
@@ -111,12 +115,12 @@ class ElasticAllReduce(ElasticHandler):
         syncs = syncs and all(getattr(model, "require_backward_grad_sync", True) for model in self.models)
         with super().backward(syncs):
             overlaps = syncs and self._overlaps and self._host.leads
-            self._offers.mean = self._current_mean() if overlaps else None
+            self._gradient_hooks.mean = self._get_gradient_mean() if overlaps else None
             self._in_backward = True
             try:
                 yield
             finally:
-                self._offers.mean, self._in_backward = None, False
+                self._gradient_hooks.mean, self._in_backward = None, False
             if syncs:
                 self._average_gradients()
             self._reduced = syncs
@@ -124,7 +128,7 @@ class ElasticAllReduce(ElasticHandler):
     def _average_gradients(self) -> None:
         own, self._losses, self._queued = float(sum(self._losses)), [], False
         host_loss = sum(self.gather(own)) / self.config.workers
-        names, loss, checks = self._lead(partial(self._average_between_hosts, host_loss))
+        names, loss, checks = self._run_on_first_process(partial(self._average_between_hosts, host_loss))
         self._host.broadcast_([dense_gradient(self._params[name]) for name in names])
         self.loss_offset += loss - own
         if checks:
@@ -132,12 +136,12 @@ class ElasticAllReduce(ElasticHandler):
             self._repair_replicas()
 
     def _average_between_hosts(self, loss: float) -> tuple[list[str], float, bool]:
-        mean, buffers = self._membership.collective(partial(self._attempt, loss))
-        _overwrite(self._buffers.tensors(), buffers)
+        mean, buffers = self._membership.collective(partial(self._try_average, loss))
+        _copy_into(self._buffers.tensors(), buffers)
         mean_loss = sum(note.loss for note in mean.notes) / len(mean.notes)
         return mean.apply(), mean_loss, any(note.wants_check for note in mean.notes)
 
-    def _notice_gradient(self, _: Tensor) -> None:
+    def _average_after_extra_backward(self, _: Tensor) -> None:
         """Average again after a further, plain ``loss.backward()``, as in adversarial training."""
         if self._in_backward or self._queued or not self._reduced:
             return
@@ -145,7 +149,7 @@ class ElasticAllReduce(ElasticHandler):
         # Queued twice, to run after DDP's own callback, which writes the mean of this host.
         engine.queue_callback(lambda: engine.queue_callback(self._average_gradients))
 
-    def _current_mean(self) -> GradientMean:
+    def _get_gradient_mean(self) -> GradientMean:
         group = self._membership.group
         if self._mean is None or self._mean.group is not group:
             self._mean = None  # frees its buffers first
@@ -154,8 +158,8 @@ class ElasticAllReduce(ElasticHandler):
                 self._mean = GradientMean(group, self._params, self.config.averaging, fuse=whole)
         return self._mean
 
-    def _attempt(self, loss: float) -> tuple[GradientMean, list[Tensor] | None]:
-        mean = self._current_mean()
+    def _try_average(self, loss: float) -> tuple[GradientMean, list[Tensor] | None]:
+        mean = self._get_gradient_mean()
         if mean.stale:  # nested backward passes, as in a cached contrastive loss
             self._overlaps = False
             raise GroupBroken("a gradient changed after it was sent; all are now sent after backward")
@@ -198,7 +202,10 @@ class ElasticAllReduce(ElasticHandler):
         inside = replicas.find_drift(self._params, self.gather(own))
         if inside and self._host.leads:
             replicas.warn_of_repair(inside, self._step, f"processes {inside.replicas}", "this host's first")
-        names = {*self._lead(partial(self._repair_hosts, own)), *(inside.names if inside else ())}
+        names = {
+            *self._run_on_first_process(partial(self._repair_hosts, own)),
+            *(inside.names if inside else ()),
+        }
         self._host.broadcast_([p.data for name, p in self._params.items() if name in names])
 
     def _repair_hosts(self, fingerprints: Tensor) -> list[str]:
@@ -215,18 +222,18 @@ class ElasticAllReduce(ElasticHandler):
         slots, drift, values = membership.collective(attempt)
         if drift is None:
             return []
-        _overwrite([self._params[name] for name in drift.names], values)
+        _copy_into([self._params[name] for name in drift.names], values)
         differing = [slots[rank] for rank in drift.replicas]
         replicas.warn_of_repair(drift, self._step, f"slots {differing}", f"slot {slots[0]}")
         return drift.names
 
     def leave(self) -> None:
-        """Also free the copy of the gradients."""
+        """Leave the run, and free the copy of the gradients."""
         super().leave()
         self._mean, self._buffers = None, Buffers([])
 
 
-def _overwrite(tensors: Sequence[Tensor], values: Sequence[Tensor] | None) -> None:
+def _copy_into(tensors: Sequence[Tensor], values: Sequence[Tensor] | None) -> None:
     if values is not None:
         for tensor, value in zip(tensors, values, strict=True):
             tensor.data.copy_(value)  # a graph that was kept for another backward pass may have saved it

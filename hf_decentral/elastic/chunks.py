@@ -20,7 +20,7 @@ def new_buffers(count: int, tensors: Iterable[Tensor]) -> Tensor:
     return torch.zeros(count, CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned)
 
 
-def _split(tensor: Tensor) -> Iterator[Tensor]:
+def _split_tensor(tensor: Tensor) -> Iterator[Tensor]:
     """Yield views that fit a buffer. They follow from the shape alone, since hosts' strides may differ."""
     if tensor.nbytes <= CHUNK_BYTES:
         yield tensor
@@ -28,14 +28,14 @@ def _split(tensor: Tensor) -> Iterator[Tensor]:
         yield from torch.split(tensor, rows)
     else:
         for row in tensor:
-            yield from _split(row)
+            yield from _split_tensor(row)
 
 
 def cut_chunks(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
     """Yield the used bytes of each buffer in turn, and what belongs in them. Copies nothing."""
     chunk: Chunk = []
     number = end = 0
-    for part in (part for tensor in tensors if tensor.numel() for part in _split(tensor.detach())):
+    for part in (part for tensor in tensors if tensor.numel() for part in _split_tensor(tensor.detach())):
         start = end + -end % _ALIGNMENT
         if start + part.nbytes > CHUNK_BYTES:
             yield buffers[number, :end], chunk

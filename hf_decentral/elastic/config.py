@@ -9,7 +9,7 @@ from hf_decentral.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 
 @dataclass(frozen=True)
 class ElasticConfig:
-    """Where this host finds the others, and how long it waits.
+    """The lighthouse's address, this host's slot, and the deadlines.
 
     Attributes:
         lighthouse: ``HOST[:PORT]``.

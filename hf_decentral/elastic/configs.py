@@ -1,4 +1,4 @@
-"""The settings of a model that its weights do not show, such as the number of heads or LoRA's alpha."""
+"""Describe what hosts must agree on beside the weights, such as the number of heads or LoRA's alpha."""
 
 from __future__ import annotations
 
@@ -34,9 +34,11 @@ def describe_configs(model: nn.Module) -> dict[str, str]:
                     configs[id(config)] = config
     fields: dict[str, list[Any]] = {}
     for config in configs.values():
-        for name, value in _fields(config.to_dict()):
+        for name, value in _get_config_fields(config.to_dict()):
             fields.setdefault(name, []).append(value)
-    return {f"the model's {name}": _text(each if each[1:] else each[0]) for name, each in fields.items()}
+    return {
+        f"the model's {name}": _format_value(each if each[1:] else each[0]) for name, each in fields.items()
+    }
 
 
 def digest(value: Any) -> str:
@@ -44,19 +46,19 @@ def digest(value: Any) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:8]
 
 
-def _fields(config: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:
+def _get_config_fields(config: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:
     for name, value in config.items():
         if name not in _INCIDENTAL:
-            yield str(name), dict(_fields(value)) if isinstance(value, Mapping) else value
+            yield str(name), dict(_get_config_fields(value)) if isinstance(value, Mapping) else value
 
 
-def _text(value: Any) -> str:
-    text = json.dumps(value, sort_keys=True, default=_plain)
+def _format_value(value: Any) -> str:
+    text = json.dumps(value, sort_keys=True, default=_to_comparable)
     return text if len(text) <= _LONGEST else f"hash {digest(text)}"
 
 
-def _plain(value: Any) -> Any:
-    """Sets have another order in each process, and other objects may print their address."""
+def _to_comparable(value: Any) -> Any:
+    """Return a form that is equal in all processes: sets are unordered, and objects print addresses."""
     return sorted(map(str, value)) if isinstance(value, set | frozenset) else type(value).__name__
 
 

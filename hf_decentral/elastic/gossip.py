@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from hf_decentral import topology
 from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.elastic.buffers import Buffers
-from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, mean_steps, plain_piece_size
+from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, choose_plain_chunk_size, mean_steps
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.staging import Staging
 from hf_decentral.errors import LeftBehind, ParameterError
@@ -25,7 +25,7 @@ _MAX_RECOVERIES = 3  # from weights that are not finite, without a good step bet
 
 
 class ElasticGossip(ElasticHandler):
-    """Each host has its own weights, and waits only for its neighbours."""
+    """Gossip over the live hosts. Each has its own weights, and waits only for its neighbours."""
 
     measures_distance = False  # hosts come and go
     _round: tuple[Group, Job] | None = None
@@ -33,7 +33,7 @@ class ElasticGossip(ElasticHandler):
     _recoveries = _steps_since_recovery = 0
 
     def begin_step(self, step: int) -> None:
-        """Also start to send the weights."""
+        """Admit new hosts, and start to send the weights."""
         self._before_update()  # the loss scaler may have skipped the last update
         super().begin_step(step)
         self._due = True
@@ -48,7 +48,7 @@ class ElasticGossip(ElasticHandler):
             if round.senders(group.rank) or round.receivers(group.rank):
                 wire = torch.bfloat16 if self.config.averaging == "bf16" else torch.float32
                 own = _flatten(list(self._params.values())).to(wire)
-                self._round = group, group.run(partial(_exchange, group, round, own, Staging(own)))
+                self._round = group, group.run(partial(_exchange_weights, group, round, own, Staging(own)))
 
     def _check_finite(self, step: int) -> None:
         """Leave the run rather than spread NaN. Joining again replaces the weights and the moments."""
@@ -76,7 +76,7 @@ class ElasticGossip(ElasticHandler):
 
     def _before_update(self) -> None:
         due, self._due = self._due, False
-        if due and self._lead(self._combine):
+        if due and self._run_on_first_process(self._combine):
             self._host.broadcast_(list(self._params.values()))
 
     @torch.no_grad()
@@ -98,7 +98,7 @@ class ElasticGossip(ElasticHandler):
         """Give every host the mean of the trained weights and buffers. Collective over the live hosts."""
         if self.joined:
             self._before_update()
-            self._lead(self._take_mean)
+            self._run_on_first_process(self._average_over_hosts)
             self._host.broadcast_(self._averaged_tensors())
 
     def _averaged_tensors(self) -> list[Tensor]:
@@ -106,7 +106,7 @@ class ElasticGossip(ElasticHandler):
         return [*self._params.values(), *buffers]
 
     def finish(self) -> None:
-        """Also give every host the mean."""
+        """End training together, with the mean of the weights on every host."""
         self._before_update()
         tensors = self._averaged_tensors()
         super().finish()
@@ -114,20 +114,20 @@ class ElasticGossip(ElasticHandler):
 
     def _wait_for_end(self) -> None:
         self._membership.await_end()  # or an early end could meet the mean of a later evaluation
-        self._take_mean()
+        self._average_over_hosts()
         super()._wait_for_end()
 
     @torch.no_grad()
-    def _take_mean(self) -> None:
-        """Hosts whose weights are not finite are left out; an extra number counts the others."""
+    def _average_over_hosts(self) -> None:
+        """Average the weights over the hosts on which they are finite; an extra element counts those."""
         membership, params = self._membership, self._averaged_tensors()
         if not (finite := _is_finite(list(self._params.values()))):
             logger.warning("The weights of slot %d are not finite; the mean omits them.", self.elastic.slot)
 
         def attempt() -> Tensor:
             group, flat = membership.group, _flatten([*params, params[0].new_ones(1)])
-            pieces = torch.split(flat if finite else flat.zero_(), plain_piece_size(flat, group.size))
-            membership.wait([group.reduce(mean_steps(p, group.size, p.dtype), Tag.MEAN, p) for p in pieces])
+            chunks = torch.split(flat if finite else flat.zero_(), choose_plain_chunk_size(flat, group.size))
+            membership.wait([group.reduce(mean_steps(p, group.size, p.dtype), Tag.MEAN, p) for p in chunks])
             return flat[:-1].div_(float(flat[-1]))
 
         for p, mean in _unflatten(membership.collective(attempt), params):
@@ -151,13 +151,13 @@ class ElasticGossip(ElasticHandler):
                 p.detach().copy_(saved)
 
 
-def _exchange(group: Group, round: Round, own: Tensor, staging: Staging) -> Tensor:
+def _exchange_weights(group: Group, round: Round, own: Tensor, staging: Staging) -> Tensor:
     """Return ``sum_j w_ij (x_j - x_i)``. Differences keep the mean of all hosts, also in bf16."""
     with staging.on_side_stream():
         sent, size = staging.to_cpu(own), choose_chunk_size(len(own))
         received = {peer: staging.empty(len(own), dtype=own.dtype) for peer in round.senders(group.rank)}
-    inbox = [(peer, piece) for peer, theirs in received.items() for piece in torch.split(theirs, size)]
-    outbox = [(peer, piece) for peer in round.receivers(group.rank) for piece in torch.split(sent, size)]
+    inbox = [(peer, chunk) for peer, theirs in received.items() for chunk in torch.split(theirs, size)]
+    outbox = [(peer, chunk) for peer in round.receivers(group.rank) for chunk in torch.split(sent, size)]
     group.finish(group.post(Tag.ROUND, inbox, outbox))
     with staging.on_side_stream():
         change = torch.zeros_like(own, dtype=torch.float32)
@@ -170,7 +170,7 @@ def _exchange(group: Group, round: Round, own: Tensor, staging: Staging) -> Tens
 
 
 def _is_finite(params: Sequence[Tensor]) -> bool:
-    """Weights such as 1e30, whose squares overflow, count as not finite."""
+    """Return whether the weights and their squares are finite, so that 1e30 counts as diverged."""
     norms = [torch.linalg.vector_norm(p.detach(), dtype=torch.float32) for p in params]
     return bool(torch.stack(norms).square().isfinite().all())
 

@@ -13,14 +13,14 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.elastic.group import Group, Job, Tag, mean_steps, plain_piece_size
+from hf_decentral.elastic.group import Group, Job, Tag, choose_plain_chunk_size, mean_steps
 from hf_decentral.engine.all_reduce import WORTH_COMPILING
 from hf_decentral.engine.reduction import Reduction
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps
 
 
 class HostNote(NamedTuple):
-    """What a host sends beside its gradients."""
+    """The scalars that a host sends with its gradients."""
 
     learning_rate: float
     loss: float
@@ -48,41 +48,45 @@ class GradientMean:
         self.notes: list[HostNote] = []
         self.stale, self._flat = False, flat
         self._reduction: Reduction | None = None
-        self._pieces: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
+        self._chunks: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
         if averaging in QUANTIZED and group.size > 1:
-            self._cut_quantized(QUANTIZED[averaging], flat.device, fuse and len(flat) >= WORTH_COMPILING)
+            self._split_quantized(QUANTIZED[averaging], flat.device, fuse and len(flat) >= WORTH_COMPILING)
         else:
-            self._cut_plain(flat, sizes, torch.bfloat16 if averaging == "bf16" else flat.dtype)
+            self._split_plain(flat, sizes, torch.bfloat16 if averaging == "bf16" else flat.dtype)
         self._reset()
 
-    def _cut_quantized(self, bits: int, device: torch.device, fuse: bool) -> None:
+    def _split_quantized(self, bits: int, device: torch.device, fuse: bool) -> None:
         shapes = {name: list(p.shape) or [1] for name, p in self._params.items()}
         reduction = self._reduction = Reduction(
             shapes, bits, Position(self.group.rank, self.group.size), device
         )
         if fuse:
             reduction.fuse()
-        for piece in reduction.pieces:
-            self._pieces.append(([p.name for p in piece.parts], partial(reduction.steps, piece, self.means)))
+        for chunk in reduction.pieces:
+            self._chunks.append(([p.name for p in chunk.parts], partial(reduction.steps, chunk, self.means)))
         order = {name: index for index, name in enumerate(shapes)}
-        self._pieces.sort(key=lambda piece: max(order[name] for name in piece[0]))
+        self._chunks.sort(key=lambda chunk: max(order[name] for name in chunk[0]))
 
-    def _cut_plain(self, flat: Tensor, sizes: list[int], wire: torch.dtype) -> None:
-        names, ends, size = list(self.means), list(accumulate(sizes)), plain_piece_size(flat, self.group.size)
+    def _split_plain(self, flat: Tensor, sizes: list[int], wire: torch.dtype) -> None:
+        names, ends, size = (
+            list(self.means),
+            list(accumulate(sizes)),
+            choose_plain_chunk_size(flat, self.group.size),
+        )
         for start in range(0, len(flat), size):
             inside = names[bisect_left(ends, start + 1) : bisect_left(ends, start + size) + 1]
-            self._pieces.append(
+            self._chunks.append(
                 (inside, partial(mean_steps, flat[start : start + size], self.group.size, wire))
             )
 
     def _reset(self) -> None:
-        self._unsent = deque(self._pieces)
+        self._unsent = deque(self._chunks)
         self._offered: set[str] = set()
         self._uncopied: list[tuple[str, Tensor | None, Job | None]] = []
         self._jobs: list[Job] = []
 
     def offer(self, name: str, gradient: Tensor | None, ready: Job | None = None) -> None:
-        """Take a gradient, final once ``ready`` returns, and send the pieces that it completes."""
+        """Take a gradient, final once ``ready`` returns, and send the chunks that it completes."""
         self.stale |= name in self._offered
         if self.stale:
             return
@@ -92,11 +96,13 @@ class GradientMean:
         self._uncopied.append((name, gradient, ready))
         # In a fixed order, since hosts may use different parameters.
         while self._unsent and self._offered.issuperset(self._unsent[0][0]):
-            steps = self._after_copying(self._uncopied, self._unsent.popleft()[1]())
+            steps = self._copy_then_reduce(self._uncopied, self._unsent.popleft()[1]())
             self._jobs.append(self.group.reduce(steps, Tag.GRADIENTS, self._flat))
             self._uncopied = []
 
-    def _after_copying(self, gradients: list[tuple[str, Tensor | None, Job | None]], steps: Steps) -> Steps:
+    def _copy_then_reduce(
+        self, gradients: list[tuple[str, Tensor | None, Job | None]], steps: Steps
+    ) -> Steps:
         for name, gradient, ready in gradients:
             if ready is not None:
                 ready()

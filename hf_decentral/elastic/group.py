@@ -1,4 +1,4 @@
-"""The connections between one set of hosts: gloo messages that can be abandoned at any moment."""
+"""Connect one set of hosts by gloo, with exchanges that can be abandoned at any moment."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class GroupBroken(Exception):
 
 
 class Tag(IntEnum):
-    """Keeps kinds of messages apart. A reduction also uses the following number, for its second hop."""
+    """Message tags. A reduction also uses the next number, for its second hop."""
 
     GRADIENTS, MEAN, ROUND, BARRIER, STATE, END, BUFFERS, SMALL, UNANSWERED = range(0, 18, 2)
 
@@ -67,15 +67,15 @@ def open_store(host: str) -> tuple[Any, str]:
 
 
 @contextmanager
-def _on_the_wire() -> Iterator[None]:
+def _translate_gloo_errors() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
         raise GroupBroken(describe_cause(error)) from None
 
 
-def _begin(lane: Background, work: Callable[[], Any]) -> Job:
-    """Pass a failure on as text: a stored traceback would keep the buffers until a garbage collection."""
+def _start_job(lane: Background, work: Callable[[], Any]) -> Job:
+    """Start work on a thread. A failure is kept as text, since its traceback would keep buffers alive."""
 
     def attempt() -> tuple[Any, str | None]:
         try:
@@ -94,7 +94,7 @@ def _begin(lane: Background, work: Callable[[], Any]) -> Job:
     return result
 
 
-class _Flight(NamedTuple):
+class _PendingHop(NamedTuple):
     """A hop under way, and the posted receives of the next one."""
 
     works: list[Any]
@@ -103,7 +103,7 @@ class _Flight(NamedTuple):
 
 
 class Group:
-    """Whatever blocks runs in this group's threads, so that the training thread can walk away from it.
+    """The connections of one set of hosts. Blocking calls run in threads, so that training can abandon them.
 
     Gloo sends nothing until the receiver has announced its buffer, which costs half a round trip. Barriers
     and second hops therefore post their receives ahead of time.
@@ -125,7 +125,7 @@ class Group:
     def connect(self, store: str, name: str, address: str) -> None:
         """Connect to the other members. Blocks."""
         gloo: Any = ProcessGroupGloo
-        with _on_the_wire():
+        with _translate_gloo_errors():
             options = gloo._Options()
             options._devices, options._threads = [gloo.create_device(hostname=address)], 1
             options._timeout = timedelta(seconds=min(self._timeout, _CONNECT_SECONDS))
@@ -136,13 +136,13 @@ class Group:
 
     def run(self, work: Callable[[], Any]) -> Job:
         """Start work in the background, after what was started before."""
-        return _begin(self._lanes[0], work)
+        return _start_job(self._lanes[0], work)
 
     def post(self, tag: int, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
         """Start to receive and send contiguous CPU tensors."""
         if (gloo := self._gloo) is None:
             raise GroupBroken("the group was closed")
-        with _on_the_wire():
+        with _translate_gloo_errors():
             works = [gloo.recv([tensor], peer, tag) for peer, tensor in inbox]
             for peer, tensor in outbox:
                 works.append(gloo.send([tensor], peer, tag))
@@ -151,7 +151,7 @@ class Group:
 
     def finish(self, works: list[Any], timeout: float | None = None) -> None:
         """Block until what :meth:`post` started is done."""
-        with _on_the_wire():
+        with _translate_gloo_errors():
             while works:
                 if self._closed:
                     raise GroupBroken("the group was closed")
@@ -204,10 +204,10 @@ class Group:
         staging = Staging(like)
         job: Job = lambda: None  # noqa: E731
         for stage, lane in enumerate(self._lanes):
-            job = _begin(lane, partial(self._advance, steps, job, tag + stage, staging))
+            job = _start_job(lane, partial(self._run_stage, steps, job, tag + stage, staging))
         return job
 
-    def _advance(self, steps: Steps, previous: Job, tag: int, staging: Staging) -> _Flight | None:
+    def _run_stage(self, steps: Steps, previous: Job, tag: int, staging: Staging) -> _PendingHop | None:
         if self._closed:
             raise GroupBroken("the group was closed")
         if flight := previous():
@@ -222,13 +222,13 @@ class Group:
                 return None
             own = staging.to_cpu(tensor)
             parts: Sequence[Tensor] = [own] * self.size if hop.gathers else own.chunk(self.size)
-            works, received = flight.following if flight else self._expect(tag, parts[0], staging)
-            following = None if hop.gathers else self._expect(tag + 1, parts[0], staging)
+            works, received = flight.following if flight else self._post_receives(tag, parts[0], staging)
+            following = None if hop.gathers else self._post_receives(tag + 1, parts[0], staging)
             works += self.post(tag, outbox=[(peer, parts[peer]) for peer in self.peers])
             received[self.rank] = parts[self.rank]
-        return _Flight(works, received, following)
+        return _PendingHop(works, received, following)
 
-    def _expect(self, tag: int, like: Tensor, staging: Staging) -> tuple[list[Any], Tensor]:
+    def _post_receives(self, tag: int, like: Tensor, staging: Staging) -> tuple[list[Any], Tensor]:
         received = staging.empty(self.size, *like.shape, dtype=like.dtype)
         return self.post(tag, [(peer, received[peer]) for peer in self.peers]), received
 
@@ -247,8 +247,8 @@ class Group:
         self._lanes = [Background() for _ in self._lanes]
 
 
-def plain_piece_size(values: Tensor, hosts: int) -> int:
-    """Return a length of pieces that need no padding."""
+def choose_plain_chunk_size(values: Tensor, hosts: int) -> int:
+    """Return a chunk length that needs no padding."""
     return choose_chunk_size(len(values), values.is_cpu) // hosts * hosts
 
 

@@ -1,4 +1,4 @@
-"""What All-Reduce and gossip with a lighthouse share: joining, stepping and leaving."""
+"""The base of the lighthouse's handlers: join a run, take its steps, and leave it."""
 
 from __future__ import annotations
 
@@ -85,12 +85,12 @@ class ElasticHandler(SyncHandler):
             run: what else must be equal on all hosts, by subject.
             saved: the step of results on this host's disk; a run at an earlier step is refused.
         """
-        state = self._state = self._state or self._open(objects, run)
+        state = self._state = self._state or self._create_state(objects, run)
         for optimizer in self.optimizers:
             optimizer.zero_grad()
         self.joined = False
         with state.joining():
-            step, self.started_run = self._lead(lambda: self._membership.join(step, saved))
+            step, self.started_run = self._run_on_first_process(lambda: self._membership.join(step, saved))
             if self._host.lead(lambda: state.received):
                 self._host.share(state, lambda: self._membership.note_progress())
         for held in objects.values():
@@ -101,9 +101,9 @@ class ElasticHandler(SyncHandler):
         self.joined = True
         return step
 
-    def _open(self, objects: Mapping[str, Any], run: Mapping[str, object]) -> TrainingState:
-        model = nn.ModuleList(map(_unwrapped, self.models))
-        trained = self._trained()
+    def _create_state(self, objects: Mapping[str, Any], run: Mapping[str, object]) -> TrainingState:
+        model = nn.ModuleList(map(_unwrap_model, self.models))
+        trained = self._get_trained_ids()
         self._params = {name: p for name, p in model.named_parameters() if id(p) in trained}
         _check_parameters(model, self._params, len(trained))
         state = TrainingState(model, self.optimizers, objects)
@@ -122,14 +122,14 @@ class ElasticHandler(SyncHandler):
             size = sum(p.nbytes for p in self._params.values())
             self._membership = Membership(self.elastic, texts, state, self.tally, size)
         self._hooks = [o.register_step_pre_hook(self._run_before_update) for o in self.optimizers]
-        self._install()
+        self._register_hooks()
         atexit.register(self.leave)
         return state
 
-    def _trained(self) -> set[int]:
+    def _get_trained_ids(self) -> set[int]:
         return {id(p) for optimizer in self.optimizers for p in get_params(optimizer) if p.requires_grad}
 
-    def _install(self) -> None:
+    def _register_hooks(self) -> None:
         """Add the hooks of a subclass to ``_hooks``."""
 
     @_disable_dynamo
@@ -139,7 +139,7 @@ class ElasticHandler(SyncHandler):
     def _before_update(self) -> None:
         """Run before the step of an optimizer."""
 
-    def _lead(self, work: Callable[[], T]) -> T:
+    def _run_on_first_process(self, work: Callable[[], T]) -> T:
         """Run work that involves other hosts on the first process, and return its result on all."""
 
         def attempt() -> tuple[T | None, list[int], object]:
@@ -163,14 +163,14 @@ class ElasticHandler(SyncHandler):
         return cast(T, result)
 
     def begin_step(self, step: int) -> None:
-        """Run before a step reads its data: here a joining host can be given a consistent state."""
-        if self._trained() != set(map(id, self._params.values())):
+        """Admit waiting hosts. Call it before a step reads its data, while the state is consistent."""
+        if self._get_trained_ids() != set(map(id, self._params.values())):
             raise ParameterError(
                 f"parameters were frozen, unfrozen or added before step {step}",
                 "with a lighthouse the trained parameters stay the same, so that a restarted host fits in",
                 "train each phase as a run of its own",
             )
-        self._lead(lambda: self._begin_step(step))
+        self._run_on_first_process(lambda: self._begin_step(step))
 
     def _begin_step(self, step: int) -> None:
         self._membership.begin_step(step)
@@ -192,11 +192,11 @@ class ElasticHandler(SyncHandler):
             self._membership.wait([group.reduce(mean_steps(own, group.size, own.dtype), Tag.MEAN)])
             return float(own)
 
-        return self._lead(lambda: self._membership.collective(attempt))
+        return self._run_on_first_process(lambda: self._membership.collective(attempt))
 
     def finish(self) -> None:
         """End training together, so that all hosts have the final weights and agree on who publishes."""
-        self._lead(self._finish)
+        self._run_on_first_process(self._finish)
         self.leave()
 
     def _finish(self) -> None:
@@ -228,7 +228,7 @@ class ElasticHandler(SyncHandler):
         atexit.unregister(self.leave)
 
     def reset(self) -> None:
-        """Also leave the run."""
+        """Leave the run, and drop the references to models and optimizers."""
         self.leave()
         super().reset()
 
@@ -241,9 +241,9 @@ class ElasticHandler(SyncHandler):
         return [self._membership] if hasattr(self, "_membership") else []
 
 
-def _unwrapped(model: nn.Module) -> nn.Module:
+def _unwrap_model(model: nn.Module) -> nn.Module:
     model = getattr(model, "_orig_mod", model)
-    return _unwrapped(model.module) if isinstance(model, DistributedDataParallel) else model
+    return _unwrap_model(model.module) if isinstance(model, DistributedDataParallel) else model
 
 
 def _check_parameters(model: nn.Module, params: Mapping[str, Tensor], trained: int) -> None:

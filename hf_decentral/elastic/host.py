@@ -1,4 +1,4 @@
-"""The processes of one host, of which only the first talks to other hosts."""
+"""Share results inside a host, whose first process alone communicates with other hosts."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class _HostChannel:
 
 
 class Host:
-    """Shares the first process's results with the others. To make one is collective."""
+    """The processes of one host. Creating it is collective."""
 
     def __init__(self, processes: int) -> None:
         self.leads = processes == 1 or dist.get_rank() == 0

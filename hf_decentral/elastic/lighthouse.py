@@ -91,7 +91,9 @@ class Client:
         self._url, self._name = f"http://{join_address(*split_address(address))}", name
         self._client: Any = None
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._beat, name="hf_decentral heartbeat", daemon=True)
+        self._thread = threading.Thread(
+            target=self._send_heartbeats, name="hf_decentral heartbeat", daemon=True
+        )
         self._thread.start()
 
     def quorum(self, status: dict[str, Any]) -> list[Any]:
@@ -108,7 +110,7 @@ class Client:
         self._thread.join()
         self._client = None
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         while not self._closed.is_set():
             try:
                 self._client = self._client or self._connect(self._url, _REQUEST)

@@ -1,4 +1,15 @@
-"""Keeps this host in a working group, and makes collectives take effect on all survivors or on none."""
+"""Keep this host in a working group, and make each collective take effect on all survivors or on none.
+
+The commit protocol of one collective, on every host::
+
+    attempt     exchange with the group (gloo); the inputs stay unchanged
+    prepare     hold the result, and publish its id through the lighthouse
+    barrier     wait until all members hold it (gloo)
+    commit      apply the result
+
+If a step fails, all survivors form a new group from the lighthouse's quorum. If any of them has committed,
+all had prepared, so they apply what they hold. Otherwise they repeat the attempt.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +50,7 @@ class EndedEarly(Exception):
 
 
 class Membership:
-    """One host's part in the run.
+    """This host's membership in the run: its present group, and the way to a new one.
 
     Args:
         run: what must be equal on all hosts, by subject.
@@ -103,12 +114,12 @@ class Membership:
         self._tally.others = {h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds}
         self._monitor.joins.review_trials(step, self.slots)
         newcomers = ready_newcomers(self._monitor.hosts)
-        if newcomers or self._abandoned() or self.group.size < self.config.majority:
+        if newcomers or self._has_member_left() or self.group.size < self.config.majority:
             self.regroup(between_steps=True)
 
     @contextmanager
     def compiling(self) -> Iterator[None]:
-        """Enclose long work of this host alone, for which the others wait up to ``join_timeout``."""
+        """Return a context for long local work, for which the others wait up to ``join_timeout``."""
         self._monitor.active_at = time.monotonic() + self.config.join_timeout - self.config.comm_timeout
         try:
             yield
@@ -123,11 +134,11 @@ class Membership:
         """Return the results of the group's jobs; raise GroupBroken as soon as any member has given up."""
         self._waiting_since = time.monotonic()
         try:
-            return [self._result(job) for job in jobs]
+            return [self._wait_for_job(job) for job in jobs]
         finally:
             self.waited_seconds += time.monotonic() - self._waiting_since
 
-    def _result(self, job: Job) -> Any:
+    def _wait_for_job(self, job: Job) -> Any:
         while True:
             self._monitor.active_at = time.monotonic()
             with suppress(FutureTimeout):
@@ -136,14 +147,14 @@ class Membership:
                 _exit_if_signalled()
             if self.ending and len(self.slots_ahead()) >= self.config.majority:
                 raise EndedEarly
-            if self._abandoned():
+            if self._has_member_left():
                 raise GroupBroken("another host has left the group")
             live = {host.name for host in self._monitor.hosts}
             for peer in self.group.peers:
                 if live and self._names[peer] not in live:
                     self.group.probe(peer)
 
-    def _abandoned(self) -> bool:
+    def _has_member_left(self) -> bool:
         return any(h.name in self._names and h.group != self.status.group for h in self._monitor.hosts)
 
     def slots_ahead(self) -> set[int]:
@@ -178,7 +189,7 @@ class Membership:
         return [step, last[1] + 1 if last else 0, self.status.group]
 
     def _commit(self, commit: Commit) -> None:
-        """Nobody applies a result before all hold it, so a survivor that fails here can still follow."""
+        """Wait until all members hold the result, so that one which fails here can still apply it."""
         self.status.prepared = commit
         self.wait([self.group.run(partial(self.group.barrier, Tag.BARRIER))])
         self.status.committed = commit
@@ -205,16 +216,16 @@ class Membership:
             self._attempts = self._attempts + 1 if names == self._names and not roster.joiners else 0
             self._names = names
             if self._attempts >= (_ENDING_ATTEMPTS if self.ending else _ATTEMPTS):
-                raise self._unreachable(roster, cause)
+                raise self._unreachable_error(roster, cause)
             try:
-                self._form(roster)
+                self._form_group(roster)
                 break
             except GroupBroken as error:
                 cause = str(error)
             if roster.joiners:
                 self._note_failed_join(roster, cause)
                 began = time.monotonic()
-        self._report(roster, cause, time.monotonic() - paused_at)
+        self._report_new_group(roster, cause, time.monotonic() - paused_at)
 
     def _leave_if_suspect(self, cause: str) -> None:
         """Leave if exchanges keep failing since this host joined, before the others give up."""
@@ -230,7 +241,7 @@ class Membership:
 
     def _note_failed_join(self, roster: Roster, cause: str) -> None:
         slots = [host.slot for host in roster.joiners]
-        logger.warning("Step %d: %s could not join (%s).", roster.step, _slots(slots), cause)
+        logger.warning("Step %d: %s could not join (%s).", roster.step, _format_slots(slots), cause)
         if self.config.slot not in slots:
             self._monitor.joins.count_failure(slots)
 
@@ -242,9 +253,9 @@ class Membership:
                 break
             _exit_if_signalled()
             if (waited := time.monotonic() - began) > self.patience:
-                raise self._no_majority()
+                raise self._no_majority_error()
             if waited > report_at:
-                logger.warning("Slot %d is waiting: %s.", self.config.slot, self._presence())
+                logger.warning("Slot %d is waiting: %s.", self.config.slot, self._describe_live_hosts())
                 report_at *= 2
         self._monitor.active_at = time.monotonic()
         if isinstance(answer, DecentralizedError):
@@ -260,7 +271,7 @@ class Membership:
             )
         return answer
 
-    def _form(self, roster: Roster) -> None:
+    def _form_group(self, roster: Roster) -> None:
         status, rank = self.status, self._names.index(self.status.name)
         if roster.committed and status.prepared == roster.committed:
             status.committed = roster.committed
@@ -271,7 +282,7 @@ class Membership:
         self.wait([group.run(partial(group.connect, roster.donor.store, roster.name, address))])
         self._find_link(roster)
         if roster.joiners:
-            self._heal(roster, roster.members[rank])
+            self._transfer_state(roster, roster.members[rank])
         self._commit(self._next_commit(roster.step, roster.committed))
         if roster.committed:
             self._monitor.joins.begin_trial((host.slot for host in roster.joiners), roster.step)
@@ -293,7 +304,7 @@ class Membership:
         self.status.link = self.status.link or roster.donor.link
         self._tally.link = Link(*self.status.link) if len(self.status.link) == len(Link._fields) else None
 
-    def _heal(self, roster: Roster, me: Status) -> None:
+    def _transfer_state(self, roster: Roster, me: Status) -> None:
         began = self._waiting_since = time.monotonic()
         channel = transfer.GroupChannel(self.group, self._await_transfer, self.config.comm_timeout)
         try:
@@ -308,8 +319,8 @@ class Membership:
 
     def _await_transfer(self, job: Job) -> None:
         if time.monotonic() - self._waiting_since > _SILENT_SECONDS:
-            _exit_if_signalled()  # each wait may be too short for _result to look
-        self._result(job)
+            _exit_if_signalled()  # each wait may be too short for _wait_for_job to look
+        self._wait_for_job(job)
 
     def _send_state(self, roster: Roster) -> None:
         ranks = [roster.members.index(host) for host in roster.joiners]
@@ -317,7 +328,7 @@ class Membership:
         channel = transfer.GroupChannel(
             self.group, self._await_transfer, self.config.comm_timeout, bystanders
         )
-        slots = _slots(host.slot for host in roster.joiners)
+        slots = _format_slots(host.slot for host in roster.joiners)
         logger.info(
             "Sending the state of step %d to %s.", roster.donor.step, slots, extra={"event": "sending"}
         )
@@ -342,13 +353,13 @@ class Membership:
             status.mixed = self._state.mixed
         status.step = donor.step
 
-    def _report(self, roster: Roster, cause: str, seconds: float) -> None:
+    def _report_new_group(self, roster: Roster, cause: str, seconds: float) -> None:
         before, self.slots = self.slots, [host.slot for host in roster.members]
         news = []
         if left := set(before) - set(self.slots):
-            news.append(f"lost {_slots(left)}")
+            news.append(f"lost {_format_slots(left)}")
         if roster.joiners:
-            joined = _slots(host.slot for host in roster.joiners)
+            joined = _format_slots(host.slot for host in roster.joiners)
             news.append(f"{joined} joined with the state of slot {roster.donor.slot}")
         if roster.committed and (faults := self._tally.faults) is not None:  # not when the run begins
             faults.lost_hosts += len(left)
@@ -360,32 +371,33 @@ class Membership:
             "Step %d: %s. Training with %s after a pause of %.1f s.%s",
             self.status.step,
             "; ".join(news) or f"reconnected ({cause or 'at the request of another host'})",
-            _slots(self.slots),
+            _format_slots(self.slots),
             seconds,
-            f" The data of {_slots(missing)} goes unread." if missing else "",
+            f" The data of {_format_slots(missing)} goes unread." if missing else "",
             extra={"event": "group"},
         )
 
-    def _presence(self) -> str:
+    def _describe_live_hosts(self) -> str:
         config, slots = self.config, [host.slot for host in self._monitor.hosts]
         if not slots:
             return f"the lighthouse at {config.lighthouse} does not answer"
-        seen = f"the lighthouse sees {_slots(slots)}"
+        seen = f"the lighthouse sees {_format_slots(slots)}"
         started = any(host.committed for host in self._monitor.hosts)
         if not started and config.majority <= len(set(slots)) < config.slots:
             return f"{seen}; training starts without the rest after {config.comm_timeout:g} s"
         return f"{seen}; training needs {config.majority} of {config.slots}"
 
-    def _no_majority(self) -> PeerLost:
+    def _no_majority_error(self) -> PeerLost:
         return PeerLost(
-            f"slot {self.config.slot} found no group within {self.patience:g} s: {self._presence()}",
+            f"slot {self.config.slot} found no group within {self.patience:g} s: "
+            f"{self._describe_live_hosts()}",
             "expected a running lighthouse and more than half of the hosts",
             "start them, unless the run has ended; --join_timeout sets how long to wait",
             tuple(sorted(set(range(self.config.slots)) - {host.slot for host in self._monitor.hosts})),
             self.status.step,
         )
 
-    def _unreachable(self, roster: Roster, cause: str) -> PeerLost:
+    def _unreachable_error(self, roster: Roster, cause: str) -> PeerLost:
         hosts = ", ".join(f"slot {host.slot} at {host.store}" for host in roster.members)
         return PeerLost(
             f"step {self.status.step} failed {self._attempts} times among live hosts ({hosts}): {cause}",
@@ -402,11 +414,11 @@ class Membership:
 
 
 def _exit_if_signalled() -> None:
-    """Signals are deferred to the end of the step, which may never come."""
+    """Exit on a deferred signal now, since the end of the step may never come."""
     if number := getattr(signal.getsignal(signal.SIGTERM), "received", 0):
         raise Preempted(128 + number)
 
 
-def _slots(slots: Iterable[int]) -> str:
+def _format_slots(slots: Iterable[int]) -> str:
     numbers = sorted(slots)
     return f"slot{'s' * (len(numbers) != 1)} {', '.join(map(str, numbers))}"

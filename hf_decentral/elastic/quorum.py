@@ -1,4 +1,4 @@
-"""What follows from a quorum. All hosts receive the same one, so these pure functions agree everywhere."""
+"""Derive the next group from a quorum. All hosts get the same quorum, so these pure functions agree."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError
 from hf_decentral.network import is_loopback, split_address
 
 MAX_FAILED_JOINS = 3  # of a slot, after which it is refused
-REFUSAL_TIMEOUTS = 5  # for so many comm_timeouts
+REFUSAL_TIMEOUTS = 5  # in multiples of comm_timeout
 Commit = list[Any]
 """Identifies a collective as ``[step, serial number, group]``; later ones compare greater. Empty: none."""
 
 
 @dataclass
 class Status:
-    """What a host publishes through the lighthouse."""
+    """The state that a host publishes through the lighthouse."""
 
     name: str  # of this launch; sorts by starting time
     slot: int
@@ -91,9 +91,9 @@ def admit(hosts: Sequence[Status]) -> tuple[list[Status], dict[str, Decentralize
     refused: dict[str, DecentralizedError] = {}
     for host in ranked:
         if host.run != ranked[0].run:
-            refused[host.name] = _mismatch(host, ranked[0])
-        elif _goes_back(host, ranked[0]):
-            refused[host.name] = _replaces(host, f"the live run is at step {ranked[0].step}")
+            refused[host.name] = _mismatch_error(host, ranked[0])
+        elif _would_lose_progress(host, ranked[0]):
+            refused[host.name] = _overwrite_error(host, f"the live run is at step {ranked[0].step}")
         elif not host.committed and failed_joins(host, hosts) >= MAX_FAILED_JOINS:
             refused[host.name] = _keeps_failing(host)
         elif admitted.setdefault(host.slot, host) is not host:
@@ -103,7 +103,7 @@ def admit(hosts: Sequence[Status]) -> tuple[list[Status], dict[str, Decentralize
                 "give another --slot, or stop that host first",
             )
     remaining = [admitted[slot] for slot in sorted(admitted)]
-    while found := _find_cut_off(remaining):
+    while found := _find_unreachable(remaining):
         refused[found[0].name] = found[1]
         remaining.remove(found[0])
     return remaining, refused
@@ -130,7 +130,7 @@ def on_loopback(host: Status) -> bool:
     return False
 
 
-def _find_cut_off(hosts: Sequence[Status]) -> tuple[Status, LaunchError] | None:
+def _find_unreachable(hosts: Sequence[Status]) -> tuple[Status, LaunchError] | None:
     """Return the newcomer with the most failed connections, and its error."""
     pairs = [(a, b) for a in hosts for b in hosts if a is not b and not (a.committed and b.committed)]
     failed = [(a, b) for a, b in pairs if a.reached.get(b.store)]
@@ -145,10 +145,10 @@ def _find_cut_off(hosts: Sequence[Status]) -> tuple[Status, LaunchError] | None:
         key=lambda h: (sources[h.name] + targets[h.name], targets[h.name], on_loopback(h), h.name),
     )
     own = [pair for pair in failed if host in pair]
-    return host, _cut_off(host, *max(own, key=lambda pair: pair[1] is host))
+    return host, _unreachable_error(host, *max(own, key=lambda pair: pair[1] is host))
 
 
-def _cut_off(host: Status, source: Status, target: Status) -> LaunchError:
+def _unreachable_error(host: Status, source: Status, target: Status) -> LaunchError:
     advice = (
         f"on slot {target.slot}, give --lighthouse as the others do, and no GLOO_SOCKET_IFNAME of loopback"
         if on_loopback(target)
@@ -177,7 +177,7 @@ def ready_newcomers(hosts: Sequence[Status]) -> list[Status]:
     return [host for host in hosts if host.request and not host.committed and is_connected(host, members)]
 
 
-def _mismatch(host: Status, reference: Status) -> MismatchError:
+def _mismatch_error(host: Status, reference: Status) -> MismatchError:
     subject = next(key for key in reference.run | host.run if host.run.get(key) != reference.run.get(key))
     return MismatchError(
         f"slot {host.slot} differs from the run in {subject}: {host.run.get(subject)}",
@@ -186,7 +186,7 @@ def _mismatch(host: Status, reference: Status) -> MismatchError:
     )
 
 
-def _goes_back(host: Status, live: Status) -> bool:
+def _would_lose_progress(host: Status, live: Status) -> bool:
     """Return whether a newcomer has not loaded a checkpoint that is ahead of the live run."""
     reach = live.step + live.slots  # gossiping hosts may be that many steps apart
     return bool(live.committed) and not host.committed and host.saved > max(host.step, reach)
@@ -197,10 +197,10 @@ def refuse_start(roster: Roster) -> CheckpointError | None:
     ahead = max(roster.members, key=lambda host: host.saved)
     if roster.committed or ahead.saved <= roster.step:
         return None
-    return _replaces(ahead, f"the run would start at step {roster.step}")
+    return _overwrite_error(ahead, f"the run would start at step {roster.step}")
 
 
-def _replaces(host: Status, position: str) -> CheckpointError:
+def _overwrite_error(host: Status, position: str) -> CheckpointError:
     return CheckpointError(
         f"{position}, but slot {host.slot} has a later checkpoint or a model in its output_dir",
         "a restart does not replace them",

@@ -106,14 +106,14 @@ class TrainingState:
         own = self.weights()
         with _as_mismatch():
             weights, states = messages.decode(outline, "another host")
-            total = self._check(weights, states, own)
+            total = self._check_outline(weights, states, own)
         self.mixed, self.received = True, False
         for held in filter(_loads_like_torch, self._objects.values()):
             held.state.clear()
         for name, held in self._objects.items():
             tensors: list[Tensor] = []
             with _as_mismatch():
-                state = _allocate(states[name], tensors, held)
+                state = _allocate_tensors(states[name], tensors, held)
             fill(tensors, total)
             with _as_mismatch():
                 if isinstance(held, Optimizer):
@@ -123,7 +123,7 @@ class TrainingState:
         fill([own[name] for name in weights], total)
         self.mixed, self.received = False, True
 
-    def _check(self, weights: Any, states: Any, own: Mapping[str, Tensor]) -> int:
+    def _check_outline(self, weights: Any, states: Any, own: Mapping[str, Tensor]) -> int:
         """Return the bytes of all tensors, or raise if the outline does not fit."""
         for name, weight in weights.items():
             if (weight.shape, weight.dtype) != (own[name].shape, own[name].dtype):
@@ -134,7 +134,7 @@ class TrainingState:
             if isinstance(held, Optimizer):
                 _check_moments(held, states[name])
         found: list[_Placeholder] = []
-        _replace([weights, states], _Placeholder, found.append)
+        _map_nested([weights, states], _Placeholder, found.append)
         total = sum(placeholder.shape.numel() * placeholder.dtype.itemsize for placeholder in found)
         if total > self.max_bytes or any(length < 0 for each in found for length in each.shape):
             raise unusable(f"it has {total} bytes, and this model allows {self.max_bytes}")
@@ -165,16 +165,16 @@ def _refuse_mixed(*_: object) -> None:
     )
 
 
-def _replace(value: Any, kind: type, change: Callable[[Any], Any]) -> Any:
+def _map_nested(value: Any, kind: type, change: Callable[[Any], Any]) -> Any:
     """Return a copy of nested containers with each value of a kind changed. Other classes stay whole."""
     container = type(value)
     if isinstance(value, kind):
         return change(value)
     if container in (dict, OrderedDict, defaultdict):
-        items = ((key, _replace(item, kind, change)) for key, item in value.items())
+        items = ((key, _map_nested(item, kind, change)) for key, item in value.items())
         return OrderedDict(items) if container is OrderedDict else dict(items)
     if container in (list, tuple, deque):
-        changed = (_replace(item, kind, change) for item in value)
+        changed = (_map_nested(item, kind, change) for item in value)
         return deque(changed, value.maxlen) if container is deque else container(changed)
     return value
 
@@ -188,10 +188,10 @@ def _take_tensors(state: Any, tensors: list[Tensor]) -> Any:
         tensors.append(tensor)
         return _Placeholder(tensor.shape, tensor.dtype, tensor.is_cpu)
 
-    return _replace(state, Tensor, take)
+    return _map_nested(state, Tensor, take)
 
 
-def _allocate(state: Any, tensors: list[Tensor], held: Any) -> Any:
+def _allocate_tensors(state: Any, tensors: list[Tensor], held: Any) -> Any:
     """Return a state with empty tensors for its placeholders, and append them to the list."""
 
     def allocate(part: Any, param: Tensor | None) -> Any:
@@ -203,7 +203,7 @@ def _allocate(state: Any, tensors: list[Tensor], held: Any) -> Any:
                 tensors.append(torch.empty(sent.shape, dtype=sent.dtype, device=device))
             return tensors[-1]
 
-        return _replace(part, _Placeholder, make)
+        return _map_nested(part, _Placeholder, make)
 
     if not isinstance(held, Optimizer):
         return allocate(state, None)

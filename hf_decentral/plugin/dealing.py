@@ -78,7 +78,7 @@ def deal_batches(
     total = (run.slots or 1) * own[0]
     state.num_processes, state.process_index = total, (run.slot or 0) * own[0] + own[1]
     try:
-        with _seeded(seed()):
+        with _use_seed(seed()):
             loader = build()
     finally:
         state.num_processes, state.process_index = own
@@ -110,12 +110,12 @@ class SeededBatches:
             sampler.initial_seed, sampler.epoch = seed, 0
         if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
             generator.manual_seed(seed)
-        with _seeded(seed):
+        with _use_seed(seed):
             return iter([list(batch) for batch in self._batches])
 
 
 @contextmanager
-def _seeded(seed: int) -> Iterator[None]:
+def _use_seed(seed: int) -> Iterator[None]:
     """Seed the global generators of Python, NumPy and torch on the CPU, and restore them afterwards."""
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()
     random.seed(seed)

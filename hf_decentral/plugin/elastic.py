@@ -88,7 +88,7 @@ class ElasticReport(RunReport):
         # The handler measures the link, once the hosts have met.
         self._units, self._tally.remote = [0], frozenset()
 
-    def _collect(self) -> RunSummary | None:
+    def _collect_summary(self) -> RunSummary | None:
         if self._rank:
             return None
         tally, slot = self._tally, self._settings.slot or 0

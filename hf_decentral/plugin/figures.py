@@ -18,7 +18,7 @@ _WORTH_A_LINE = 0.05  # of the bytes sent
 
 @dataclass(frozen=True)
 class RunSummary:
-    """What is known of a run at its end.
+    """The measurements of all hosts at the end of a run.
 
     Attributes:
         unit: "host", or "worker" in a run on one host.
@@ -90,7 +90,7 @@ def _estimate_ddp(
 
 
 def format_report(run: RunSummary, figures: Mapping[str, float]) -> str:
-    """Return the report for people."""
+    """Return the report as text."""
     known = {name.removeprefix(KEY_PREFIX): value for name, value in figures.items()}
     steps = max(totals.steps for unit in run.totals for totals in unit)
     if "step_seconds" not in known:
@@ -104,7 +104,7 @@ def format_report(run: RunSummary, figures: Mapping[str, float]) -> str:
         "faults": _describe_faults(run.faults),
         "estimate": _describe_estimate(known),
     }
-    head = f"{PREFIX} {steps} steps, {_seconds(known['step_seconds'])} each{run.note}."
+    head = f"{PREFIX} {steps} steps, {_format_seconds(known['step_seconds'])} each{run.note}."
     return "\n".join([head, *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
 
 
@@ -112,26 +112,30 @@ def _describe_bytes(run: RunSummary, known: Mapping[str, float]) -> str:
     if "bytes_per_step" not in known:
         return ""
     sent, ddp = known["bytes_per_step"], known["ddp_bytes_per_step"]
-    text = f"{_scaled(sent, 'B')} per {run.unit} and step"
+    text = f"{_format_with_unit(sent, 'B')} per {run.unit} and step"
     if run.is_ddp or not (sent and ddp):
-        return f"{text} (this run is plain DDP)" if run.is_ddp else f"{text}; DDP sends {_scaled(ddp, 'B')}"
+        return (
+            f"{text} (this run is plain DDP)"
+            if run.is_ddp
+            else f"{text}; DDP sends {_format_with_unit(ddp, 'B')}"
+        )
     if 0.95 < ddp / sent < 1.05:
         return f"{text}, as much as DDP"
     ratio = f"{ddp / sent:.1f} times as much" if ddp > sent else f"only {ddp / sent:.0%} of that"
-    return f"{text}; DDP sends {_scaled(ddp, 'B')}, {ratio}"
+    return f"{text}; DDP sends {_format_with_unit(ddp, 'B')}, {ratio}"
 
 
 def _describe_averaged(known: Mapping[str, float]) -> str:
     averaged = known.get("averaged_bytes_per_step", 0.0)
     if averaged <= _WORTH_A_LINE * known.get("bytes_per_step", 0.0):
         return ""
-    return f"{_scaled(averaged, 'B')} to average all replicas, as for evaluations and checkpoints"
+    return f"{_format_with_unit(averaged, 'B')} to average all replicas, as for evaluations and checkpoints"
 
 
 def _describe_link(link: Link | None) -> str:
     if link is None:
         return ""
-    rate = _scaled(link.bits_per_second, "bit/s")
+    rate = _format_with_unit(link.bits_per_second, "bit/s")
     return f"{'at least ' * link.is_lower_bound}{rate}, measured before training"
 
 
@@ -153,7 +157,11 @@ def _describe_faults(faults: Faults | None) -> str:
         "reconnection": faults.reconnections,
     }
     named = [f"{n} {name}{('es' if name[-1] == 's' else 's') * (n > 1)}" for name, n in events.items() if n]
-    return f"survived {', '.join(named)}; paused for {_seconds(faults.paused_seconds)}" if named else "none"
+    return (
+        f"survived {', '.join(named)}; paused for {_format_seconds(faults.paused_seconds)}"
+        if named
+        else "none"
+    )
 
 
 def _describe_estimate(known: Mapping[str, float]) -> str:
@@ -163,27 +171,30 @@ def _describe_estimate(known: Mapping[str, float]) -> str:
         known[name] for name in ("step_seconds", "ddp_step_seconds_min", "ddp_step_seconds_max")
     )
     if low / own >= _NOTICEABLE:
-        verdict = f"this run's steps were {_span(f'{low / own:.1f}', f'{high / own:.1f}')} times as fast"
+        verdict = (
+            f"this run's steps were {_format_range(f'{low / own:.1f}', f'{high / own:.1f}')} times as fast"
+        )
     elif own / high >= _NOTICEABLE:
         verdict = "this run was slower than DDP"
     else:
         verdict = f"this run was {'not clearly' if high / own >= _NOTICEABLE else 'not'} faster than DDP"
-    return f"a step of DDP would take {_span(_seconds(low), _seconds(high))} on this link: {verdict}"
+    span = _format_range(_format_seconds(low), _format_seconds(high))
+    return f"a step of DDP would take {span} on this link: {verdict}"
 
 
-def _span(low: str, high: str) -> str:
+def _format_range(low: str, high: str) -> str:
     return low if low == high else f"{low} to {high}"
 
 
-def _seconds(value: float) -> str:
-    return f"{_rounded(value * 1000)} ms" if value < 0.9995 else f"{_rounded(value)} s"
+def _format_seconds(value: float) -> str:
+    return f"{_format_number(value * 1000)} ms" if value < 0.9995 else f"{_format_number(value)} s"
 
 
-def _scaled(value: float, unit: str) -> str:
+def _format_with_unit(value: float, unit: str) -> str:
     scales = ((1e9, "G"), (1e6, "M"), (1e3, "k"))
     scale, prefix = next(((scale, prefix) for scale, prefix in scales if value >= scale), (1, ""))
-    return f"{_rounded(value / scale)} {prefix}{unit}"
+    return f"{_format_number(value / scale)} {prefix}{unit}"
 
 
-def _rounded(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:.3g}" if value < 100 else f"{value:.0f}"

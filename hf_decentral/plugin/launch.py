@@ -40,16 +40,16 @@ def gpu_shortage() -> str:
 
 
 def warn_if_ineffective(accelerator: Accelerator, topology: str | None) -> None:
-    """Say what was asked for and has no effect where workers average with neighbours.
+    """Warn of settings that have no effect in this gossip run.
 
     Args:
-        topology: the one that somebody has named; None: it is the default.
+        topology: the one that the user has named; None if it is the default.
     """
     if accelerator.num_processes == 1 and topology is not None:
         logger.warning(
-            "there is one worker: topology %r has nobody to average with. Without a GPU `accelerate launch "
-            "--num_processes N` starts one process only; `ACCELERATE_USE_CPU=true torchrun "
-            "--nproc-per-node N SCRIPT` starts N",
+            "there is one worker: topology %r has no other worker to average with. Without a GPU "
+            "`accelerate launch --num_processes N` starts one process only; `ACCELERATE_USE_CPU=true "
+            "torchrun --nproc-per-node N SCRIPT` starts N",
             topology,
         )
     hook = getattr(accelerator.ddp_handler, "comm_hook", DDPCommunicationHookType.NO)
@@ -62,7 +62,7 @@ def warn_if_ineffective(accelerator: Accelerator, topology: str | None) -> None:
 
 
 def check_world(accelerator: Accelerator) -> None:
-    """See that Accelerate knows of all the processes that the launcher started."""
+    """Check that Accelerate sees all the processes that the launcher started."""
     world = os.environ.get("WORLD_SIZE", "")
     if accelerator.num_processes == 1 and world.isdigit() and int(world) > 1:
         raise LaunchError(
@@ -77,7 +77,7 @@ def check_world(accelerator: Accelerator) -> None:
 
 
 def is_sharded(accelerator: Accelerator) -> str:
-    """What shards the parameters of this Accelerator, or nothing."""
+    """Return the name of what shards the parameters, such as ``"FSDP"``; empty if nothing does."""
     if accelerator.distributed_type not in _WHOLE:
         return str(accelerator.distributed_type.value)
     if getattr(accelerator, "parallelism_config", None) is not None:
@@ -86,7 +86,7 @@ def is_sharded(accelerator: Accelerator) -> str:
 
 
 def workers_axis(accelerator: Accelerator) -> DeviceMesh | None:
-    """The axis of Accelerate's device mesh along which workers stand that share their model among devices."""
+    """Return the device mesh's dimension of replicas if FSDP2 shards each of them; else None."""
     config = getattr(accelerator, "parallelism_config", None)
     if config is None or not accelerator.is_fsdp2 or not config.dp_replicate_enabled:
         return None
@@ -105,7 +105,7 @@ def check_device(accelerator: Accelerator) -> None:
 
 
 def check_sharding(accelerator: Accelerator) -> None:
-    """See that every worker holds a whole model, on one device or, with FSDP2, on several."""
+    """Check that every worker holds a whole model, on one device or sharded by FSDP2."""
     kind = is_sharded(accelerator)
     if kind and workers_axis(accelerator) is None:
         raise LaunchError(

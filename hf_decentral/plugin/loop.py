@@ -34,13 +34,13 @@ def step_batches(
             "expected a prepared DataLoader with at least one batch",
             "pass it through accelerator.prepare(), or read the data yourself inside plugin.steps()",
         )
-    batches, shuffle = None, _shuffler(loader, first_seed)  # before joining changes the seed
+    batches, shuffle = None, _make_epoch_seeder(loader, first_seed)  # before joining changes the seed
     for step in steps:
-        batches = batches or _endless(loader, step * per_step, shuffle)
+        batches = batches or _cycle_batches(loader, step * per_step, shuffle)
         yield step, list(islice(batches, per_step))
 
 
-def _shuffler(loader: Any, first_seed: Callable[[int], int]) -> Callable[[int], object]:
+def _make_epoch_seeder(loader: Any, first_seed: Callable[[int], int]) -> Callable[[int], object]:
     """Return a function that seeds an epoch's order. In a new order, a returning host would repeat rows."""
     sampler = loader
     while inner := getattr(sampler, "batch_sampler", None) or getattr(sampler, "sampler", None):
@@ -53,7 +53,7 @@ def _shuffler(loader: Any, first_seed: Callable[[int], int]) -> Callable[[int], 
     return lambda epoch: generator.manual_seed((first_seed(own) + epoch) % 2**64)
 
 
-def _endless(loader: Any, taken: int, shuffle: Callable[[int], object]) -> Iterator[Any]:
+def _cycle_batches(loader: Any, taken: int, shuffle: Callable[[int], object]) -> Iterator[Any]:
     first, skipped = divmod(taken, len(loader))
     for epoch in count(first):
         rest = skip_first_batches(loader, skipped) if epoch == first and skipped else loader

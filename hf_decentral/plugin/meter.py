@@ -53,7 +53,7 @@ class Meter:
         self.lap(step)
 
     def count_mean(self, model: nn.Module) -> None:
-        """Count ``plugin.average_parameters()``, which the plugin leaves out, as a ring All-Reduce."""
+        """Add the bytes of one ``plugin.average_parameters()``, counted as a ring All-Reduce."""
         size, workers = (
             sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad),
             self._plugin.workers,
@@ -61,7 +61,7 @@ class Meter:
         self._extra_bytes += 2 * (workers - 1) / workers * size
 
     def totals(self) -> dict[str, float]:
-        """``seconds``, ``sent_bytes``, ``waited_seconds`` of this worker since the run began."""
+        """Return this worker's ``seconds``, ``sent_bytes`` and ``waited_seconds`` since the run began."""
         return {
             "seconds": self._seconds,
             "sent_bytes": self._extra_bytes + self._plugin.sent_bytes,
@@ -69,19 +69,19 @@ class Meter:
         }
 
     def resume(self, saved: Mapping[str, Any]) -> None:
-        """Count on from the :meth:`totals` of a checkpoint."""
+        """Continue counting from the :meth:`totals` of a checkpoint."""
         self._seconds, self._waited_seconds = saved.get("seconds", 0.0), saved.get("waited_seconds", 0.0)
         self._extra_bytes = saved.get("sent_bytes", 0.0) - self._plugin.sent_bytes
 
     @property
     def step_seconds(self) -> float:
-        """Median of a step's seconds over the spans, without the first one, which warms up."""
+        """The median seconds per step over the timed spans, except the first, which warms up."""
         spans = self._spans[1:] or self._spans
         return statistics.median(seconds / steps for seconds, steps in spans) if spans else 0.0
 
     @property
     def steps_per_second(self) -> float:
-        """Over everything that this process has timed."""
+        """The mean speed over all timed spans."""
         seconds = sum(seconds for seconds, _ in self._spans)
         return sum(steps for _, steps in self._spans) / seconds if seconds else 0.0
 

@@ -1,12 +1,14 @@
-"""Gossip under Accelerate: one plugin, attached to one Accelerator.
+"""The plugin that gives an Accelerator gossip or compressed All-Reduce.
 
-accelerator = Accelerator()
-plugin = DecentralizedPlugin(topology="aer").attach(accelerator)
-optimizer = plugin.optimizer(model, lr=6e-4, weight_decay=0.1)
-model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
-# the loop is the user's own, unchanged
-with plugin.averaged(model):
-    evaluate(model)
+Example::
+
+    accelerator = Accelerator()
+    plugin = DecentralizedPlugin(topology="aer").attach(accelerator)
+    optimizer = plugin.optimizer(model, lr=6e-4, weight_decay=0.1)
+    model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+    ...  # the training loop is unchanged
+    with plugin.averaged(model):
+        evaluate(model)
 """
 
 from __future__ import annotations
@@ -33,12 +35,8 @@ from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Given, Settings
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import AUTO, Strategy
-from hf_decentral.engine import Gossip
-from hf_decentral.engine.gossip_handler import GossipHandler
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, check_same, gather_world
-from hf_decentral.engine.hooks import STATE_KEY
-from hf_decentral.engine.switch_handler import SwitchHandler
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table
@@ -54,6 +52,7 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
     from hf_decentral.elastic.handler import ElasticHandler
+    from hf_decentral.engine import Gossip
     from hf_decentral.plugin.auto import Auto
 
 _PLUGIN = "_hf_decentral_plugin"
@@ -82,30 +81,30 @@ class DecentralizedPlugin:
     """
 
     def __init__(self, topology: str | Topology | None = None, **settings: Unpack[Given]) -> None:
-        self._given = topology if isinstance(topology, Topology) else None
+        self._topology_object = topology if isinstance(topology, Topology) else None
         self.settings: Settings = resolve_settings(
-            {"topology": None if self._given else topology, **settings}
+            {"topology": None if self._topology_object else topology, **settings}
         )
         algorithm = self.settings.build_algorithm()
-        if self._given and algorithm and algorithm.topology != "{topology}":
+        if self._topology_object and algorithm and algorithm.topology != "{topology}":
             raise SettingsError(
-                f"algorithm={self.settings.algorithm!r} was given with a topology made by the script",
-                "expected the name of a topology, around which this algorithm writes its schedule",
-                "make the schedule yourself, as every(4, topology), and give order and averaging with it",
+                f"algorithm={self.settings.algorithm!r} was given with a Topology object",
+                "expected the name of a topology, from which this algorithm builds its schedule",
+                "build the schedule yourself, as every(4, topology), and pass order and averaging with it",
             )
         self._accelerator: Accelerator | None = None
         self.axis: DeviceMesh | None = None
         self.auto: Auto | None = None
         self.progress = Progress()
-        self._sharded = False
+        self._shard_was_called = False
 
     def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
-        """Let this Accelerator's ``prepare`` make optimizers gossip; call it right after ``Accelerator()``.
+        """Attach the plugin to an Accelerator, and return the plugin. Call it right after ``Accelerator()``.
 
         Raises:
-            LaunchError: attached twice or too late, an Accelerator that shards in another way than FSDP2, or
-                one that sees one process of several.
-            SettingsError: hosts that do not hold all the workers.
+            LaunchError: it is attached twice or after ``prepare``; or the Accelerator shards other than by
+                FSDP2, or sees only one of several processes.
+            SettingsError: ``hosts`` does not match the number of workers.
         """
         if not isinstance(accelerator, Accelerator):
             raise LaunchError(
@@ -134,13 +133,13 @@ class DecentralizedPlugin:
         if not self._handler.is_stock:
             launch.check_device(accelerator)
             launch.check_sharding(accelerator)
-        self._check_axis()
+        self._check_sharded_workers()
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
-        self._install(accelerator, report_class)
+        self._patch_accelerator(accelerator, report_class)
         return self
 
-    def _install(self, accelerator: Accelerator, report_class: type[RunReport]) -> None:
+    def _patch_accelerator(self, accelerator: Accelerator, report_class: type[RunReport]) -> None:
         shown = replace(self.settings, topology=self.topology)
         self.report = report_class(self._handler, shown, log_to_trackers(accelerator))
         if self.settings.auto:
@@ -156,29 +155,38 @@ class DecentralizedPlugin:
             accelerator.load_state = partial(load_state, self)
         self._preemption = LoopPreemption(accelerator)
         if accelerator.is_main_process and self.handler.replicas_differ:
-            asked_for = self._given is not None or self.settings.is_given("topology")
+            asked_for = self._topology_object is not None or self.settings.is_given("topology")
             launch.warn_if_ineffective(accelerator, self.topology if asked_for else None)
 
     def _make_handler(self, accelerator: Accelerator) -> tuple[SyncHandler, type[RunReport]]:
+        """Return the handler of this run and the class of its report. Only that handler is imported."""
         run, processes, strategy = self.settings, accelerator.num_processes, self._strategy
         workers = processes if self.axis is None else int(self.axis.size())
         hosts = assign_training_hosts(run.hosts, processes)
         hosts = hosts and hosts[:: processes // workers]
         config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb, self.axis)
         if run.lighthouse:
-            from hf_decentral.plugin import elastic  # only such a run loads elastic/
+            from hf_decentral.plugin import elastic
 
-            elastic.check_unsharded(accelerator, self._given)
+            elastic.check_unsharded(accelerator, self._topology_object)
             return elastic.make_handler(run, config), elastic.ElasticReport
         if not strategy.gossips:
             return AllReduceHandler(config), RunReport
         if strategy.switch_step is None:
-            return GossipHandler(config, self._gossip_options), RunReport
-        return SwitchHandler(config, self._gossip_options, strategy.switch_step), RunReport
+            from hf_decentral.engine.gossip_handler import GossipHandler
+
+            return GossipHandler(config, self._get_gossip_options), RunReport
+        from hf_decentral.engine.switch_handler import SwitchHandler
+
+        return SwitchHandler(config, self._get_gossip_options, strategy.switch_step), RunReport
 
     @property
     def _strategy(self) -> Strategy:
-        return Strategy(self._given.name, self.settings.averaging) if self._given else self.settings.strategy
+        return (
+            Strategy(self._topology_object.name, self.settings.averaging)
+            if self._topology_object
+            else self.settings.strategy
+        )
 
     def check_agreement(self) -> None:
         """Raise a MismatchError on all workers unless they synchronize in the same way. Collective."""
@@ -193,45 +201,45 @@ class DecentralizedPlugin:
             check_same(subject, [repr(settings[subject]) for settings in every])
 
     def _measure_only(self, path: str) -> None:
-        """Before ``attach``: replace the requested way of averaging by a trial that writes a cluster file."""
+        """Replace the settings by a measuring run that writes a cluster file. Call it before ``attach``."""
         forced: dict[str, Any] = {"topology": AUTO, "averaging": PLAIN, "order": "awc", "write_cluster": path}
         sources = dict(self.settings.sources) | dict.fromkeys(forced, "calibrate")
         forced |= dict.fromkeys(("algorithm", "period", "delay", "cluster"))
         self.settings = replace(self.settings, sources=tuple(sources.items()), **forced)
-        self._given = None
+        self._topology_object = None
 
-    def _check_axis(self) -> None:
-        """See that workers of several devices can do what was asked for."""
+    def _check_sharded_workers(self) -> None:
+        """Refuse settings that workers sharded by FSDP2 do not support."""
         if self.axis is None:
             return
         if self.settings.auto or self._strategy.switch_step is not None:
             raise SettingsError(
-                f"topology={self.settings.topology!r} was given to workers of several devices",
-                "expected a topology that stays the same and is known beforehand",
+                f"topology={self.settings.topology!r} was given for sharded workers",
+                "expected a fixed topology, without auto or a switch to allreduce",
                 "name one, such as 'aer'; `hf-decentral plan` compares them",
             )
         if self._handler.reduces_gradients and self.averaging not in (PLAIN, *QUANTIZED):
             raise SettingsError(
-                f"averaging={self.averaging!r} was given to All-Reduce between workers of several devices",
+                f"averaging={self.averaging!r} was given for All-Reduce between sharded workers",
                 f"expected {', '.join(map(repr, QUANTIZED))}, or 'plain'",
                 "choose one of them; FSDP itself sends gradients in bf16 with mixed_precision='bf16'",
             )
 
-    def _gossip_options(self) -> dict[str, Any]:
+    def _get_gossip_options(self) -> dict[str, Any]:
         run = self.settings
-        topology = self._given or run.strategy.gossip_topology
+        topology = self._topology_object or run.strategy.gossip_topology
         chosen = self.auto.to_arguments() if self.auto is not None else {}
         return {"topology": topology, "order": run.order, "delay": run.delay, **chosen}
 
     @property
     def handler(self) -> SyncHandler:
-        """What synchronizes the workers: gossip, All-Reduce of gradients, or one after the other."""
+        """The handler that synchronizes the workers: by gossip, All-Reduce, or one after the other."""
         _ = self.accelerator  # raises before attach()
         return self._handler
 
     @property
     def accelerator(self) -> Accelerator:
-        """The Accelerator.
+        """The Accelerator to which the plugin is attached.
 
         Raises:
             LaunchError: not attached yet.
@@ -239,63 +247,64 @@ class DecentralizedPlugin:
         if self._accelerator is None:
             raise LaunchError(
                 "DecentralizedPlugin was used before attach()",
-                "a plugin that knows its Accelerator",
+                "expected a plugin that is attached to an Accelerator",
                 "call plugin.attach(accelerator) right after Accelerator(...)",
             )
         return self._accelerator
 
     @property
     def topology(self) -> str:
-        """The name of the topology; ``"allreduce"`` is Accelerate's own All-Reduce, ``"auto"`` is yet to be
-        chosen."""
+        """The name of the topology, ``"allreduce"``, or ``"auto"`` until the choice is made."""
         if self.auto is not None and self.auto.chosen is not None:
             return self.auto.chosen.topology
-        return self._given.name if self._given else self.settings.topology
+        return self._topology_object.name if self._topology_object else self.settings.topology
 
     @property
     def averaging(self) -> str:
-        """What is sent and how it is combined; where it is yet to be chosen, ``"plain"``."""
+        """The averaging method or gradient format; ``"plain"`` until ``"auto"`` has chosen."""
         chosen = self.auto.chosen if self.auto is not None else None
         return self.settings.averaging if chosen is None else chosen.averaging
 
     def accepts_topology(self, topology: str) -> bool:
-        """Whether a checkpoint of a run on that topology may be one of this run."""
+        """Return whether this run can resume from a checkpoint that was saved with this topology."""
         return self.auto.accepts_topology(topology) if self.auto is not None else topology == self.topology
 
     def restore_choice(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
-        """Before the states of the optimizers are loaded: take what was chosen from them. Collective.
+        """Restore the choice of ``"auto"`` from a checkpoint, before its optimizers are loaded. Collective.
 
         Args:
-            optimizers: their states, in the order in which they were prepared.
-            same: whether as many workers have saved them.
+            optimizers: the saved optimizer states, in the order of ``prepare``.
+            same: whether the checkpoint has the same number of workers.
         """
         if self.auto is not None:
+            from hf_decentral.engine.hooks import STATE_KEY
+
             own = [prepared.optimizer for prepared in self.accelerator._optimizers]
             self.auto.restore_choice(own, [state.get(STATE_KEY, {}) for state in optimizers], same)
 
     @property
     def gossips(self) -> bool:
-        """False for the All-Reduce baseline."""
+        """Whether the workers gossip, at least in their first steps."""
         return self._strategy.gossips
 
     @property
     def processes(self) -> int:
-        """Number of processes: one for each device."""
+        """The number of processes, one for each device."""
         return int(self.accelerator.num_processes)
 
     @property
     def workers(self) -> int:
-        """Number of workers."""
+        """The number of workers, that is, of replicas of the model."""
         return self.processes if self.axis is None else int(self.axis.size())
 
     @property
     def handles(self) -> list[Gossip]:
-        """The handles of all optimizers that train prepared models, in the order in which they joined."""
+        """The gossip handles of all optimizers that train prepared models, oldest first."""
         return self.handler.handles
 
     @property
     def unprepared(self) -> list[Optimizer]:
-        """Optimizers that train a prepared model, and were not prepared themselves."""
+        """The optimizers that train a prepared model, but were not passed to ``prepare``."""
         prepared = [optimizer.optimizer for optimizer in self.accelerator._optimizers]
         return [optimizer for optimizer in self.handler.optimizers if optimizer not in prepared]
 
@@ -308,13 +317,12 @@ class DecentralizedPlugin:
     def optimizer(
         self, model_or_params: nn.Module | Iterable[Any], name: str | None = None, **settings: Any
     ) -> Optimizer:
-        """An optimizer by name, with this run's ``accum`` and ``horizon``; it gossips from ``prepare`` on.
+        """Build an optimizer by name, with this run's ``accum`` and ``horizon``.
 
         Args:
-            model_or_params: a model (its norms and biases then get no weight decay), or what torch takes.
-            name: a name of ``hf_decentral.optimizers.table.names()``; None: that of the run's
-                algorithm, or ``"accumadamw"``.
-            settings: ``lr``, ``weight_decay``, ``betas`` and what else that optimizer takes.
+            model_or_params: a model (its norms and biases then get no weight decay), or parameters or groups.
+            name: one of ``hf_decentral.optimizers.table.names()``; by default :attr:`default_optimizer`.
+            settings: ``lr``, ``weight_decay``, ``betas`` and other arguments of that optimizer.
 
         Raises:
             SettingsError: an unknown name, or a setting that this optimizer does not have.
@@ -330,10 +338,10 @@ class DecentralizedPlugin:
 
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
-        """A context in which ``model`` holds the consensus, the mean of all workers. Collective.
+        """Return a context in which ``model`` holds the mean of all workers. Collective.
 
-        Trainable parameters and floating-point buffers are averaged. At the end every worker has its own
-        back, bit for bit; what is written to them inside is lost. With All-Reduce nothing needs to be done.
+        Trainable parameters and floating-point buffers are averaged. On exit each worker's own values are
+        restored exactly, so writes inside the context are lost. Under All-Reduce it does nothing.
 
         Raises:
             ParameterError: this model was not prepared.
@@ -342,31 +350,33 @@ class DecentralizedPlugin:
         if self.handler.replicas_differ and self.workers > 1 and not prepared:
             raise ParameterError(
                 "this model was not prepared",
-                "the mean of all workers exists for prepared models",
+                "only prepared models can be averaged over the workers",
                 "call accelerator.prepare(model, optimizer) first",
             )
         with self.handler.averaged(model):
             yield model
 
     def average_parameters(self) -> None:
-        """Give every worker the mean of all workers, for good. Collective.
+        """Replace the prepared models' parameters and buffers by the mean of all workers. Collective.
 
-        What :meth:`averaged` lends to a model, its prepared models keep: for scripts that save or use a
-        worker's own model afterwards. Models that are equal on all workers stay as they are, bit for bit.
+        Unlike :meth:`averaged`, this is permanent: call it before you save or use one worker's model.
+        Models that are already equal on all workers are left unchanged.
         """
         self.handler.average_parameters(nn.ModuleList(self.accelerator._models))
 
     def find_diverged(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
-        """What differs between the workers of a model though no optimizer exchanges it, as a teacher that
-        follows its student; with ``whole``, what optimizers exchange too. Collective."""
+        """Return the tensors that differ between workers, though no optimizer exchanges them. Collective.
+
+        An example is a teacher model that follows its student. ``whole`` includes the exchanged ones.
+        """
         return self.handler.find_diverged(model, whole)
 
     def exchanges_parameters(self, model: nn.Module) -> bool:
-        """True where a prepared optimizer exchanges parameters of this model."""
+        """Return whether a prepared optimizer exchanges parameters of this model by gossip."""
         return self.handler.exchanges(model)
 
     def distance(self) -> float:
-        """Consensus distance: root mean square over the workers of ``||x_i - mean||``. Collective."""
+        """Return the consensus distance, the root mean square of ``||x_i - mean||``. Collective."""
         if not self.handler.measures_distance:
             return float("nan")
         return float(sum(handle.distance() ** 2 for handle in self.handles) ** 0.5)
@@ -397,7 +407,7 @@ class DecentralizedPlugin:
 
         Prefer a loader, before ``prepare``: its batches are dealt after its sampler, as under DDP.
         """
-        run, self._sharded = self.settings, True
+        run, self._shard_was_called = self.settings, True
         if (slots := run.slots or 1) == 1:
             return dataset
         if isinstance(dataset, DataLoader):
@@ -413,15 +423,16 @@ class DecentralizedPlugin:
         that of all prepared objects but loaders, and of those registered for checkpointing.
 
         Args:
-            total: the steps of the whole run.
-            start: those that are done; None: those of the checkpoint that ``load_state`` has read, or 0.
+            total: the number of steps of the whole run.
+            start: the first step; by default that of the checkpoint that ``load_state`` has read, or 0.
             same: with a lighthouse, what else must be equal on all hosts, by subject.
 
         Raises:
             LeftBehind: here or in the loop's body, if this host was dropped. A new loop joins again.
         """
         start = self.progress.first_step(start, total, self.accelerator.is_main_process)
-        self.accelerator.step = 0  # it counts micro-batches, and an earlier loop may have ended among them
+        if not self.accelerator.sync_gradients:  # an earlier loop ended between the micro-batches of a step
+            self.accelerator.step = 0
         objects = collect_loop_state(self.accelerator, self.progress.seeds)
         steps = self.handler.iterate_steps(start, total, objects, same or {})
         yield from self.progress.count(steps, [held.optimizer for held in self.accelerator._optimizers])
@@ -431,7 +442,7 @@ class DecentralizedPlugin:
         self, loader: Any, total: int, start: int | None = None, same: Mapping[str, object] | None = None
     ) -> Iterator[tuple[int, list[Any]]]:
         """Yield each of :meth:`steps` with its micro-batches, over as many epochs of a loader as needed."""
-        if (self.settings.slots or 1) > 1 and not self._sharded:
+        if (self.settings.slots or 1) > 1 and not self._shard_was_called:
             warn_once("plugin.shard(loader) was not called, so all hosts may read the same rows.")
         steps = self.steps(total, start, same)
         number = next((k for k, held in enumerate(self.accelerator._dataloaders) if held is loader), -1)

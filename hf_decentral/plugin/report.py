@@ -1,4 +1,4 @@
-"""The start line of a run, and the report at its end.
+"""Print the start line of a run, and the report at its end.
 
 Only the start is collective. At the end each process leaves its totals in the launcher's store, and the first
 one waits a few seconds for them. So a report needs no process group, and survives workers that have gone.
@@ -43,7 +43,7 @@ _unfinished: dict[RunReport, None] = {}
 
 
 class RunReport:
-    """Says how a handler synchronizes the workers, and in the end what that gained.
+    """Reports how a handler synchronizes the workers, and at the end the bytes and time that it took.
 
     It keeps no model alive. A report that is not finished by then is finished when the process exits.
 
@@ -75,13 +75,15 @@ class RunReport:
             sharding: what shards one model over all processes. Its traffic is unknown, so there is no report.
         """
         if not self._units and (handler := self._handler()) is not None:
-            self._begin(handler, model, device, sharding)
+            self._print_start_line(handler, model, device, sharding)
         if self._tally.remote is not None:
             atexit.unregister(_finish_at_exit)
             atexit.register(_finish_at_exit)
             _unfinished[self] = None
 
-    def _begin(self, handler: SyncHandler, model: nn.Module, device: torch.device, sharding: str) -> None:
+    def _print_start_line(
+        self, handler: SyncHandler, model: nn.Module, device: torch.device, sharding: str
+    ) -> None:
         size = sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
         everybody = handler.gather((locate_process(), size, uuid.uuid4().hex))
         places = [own[0] for own in everybody]
@@ -137,8 +139,8 @@ class RunReport:
             return {}
         if self._result is None:
             self._result = {}, ""
-            with _never_failing():
-                if self._tally.totals().steps and (run := self._collect()) is not None:
+            with _suppress_errors():
+                if self._tally.totals().steps and (run := self._collect_summary()) is not None:
                     figures = compute_figures(run)
                     self._result = figures, format_report(run, figures)
         return self._result[0]
@@ -149,7 +151,7 @@ class RunReport:
         All processes should call it, but it is not collective, and it never raises.
         """
         figures = self.figures()
-        with _never_failing():
+        with _suppress_errors():
             if self._result is not None and self._result[1]:
                 show(self._result[1])
             if figures and log and self._log is not None:
@@ -157,7 +159,7 @@ class RunReport:
         self.discard()
         return figures
 
-    def _collect(self) -> RunSummary | None:
+    def _collect_summary(self) -> RunSummary | None:
         own, tally = self._tally.totals(), self._tally
         self._round += 1
         if self._rank:
@@ -187,7 +189,7 @@ class RunReport:
 
 
 @contextmanager
-def _never_failing() -> Iterator[None]:
+def _suppress_errors() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # a report must not cost a finished training
@@ -195,7 +197,7 @@ def _never_failing() -> Iterator[None]:
 
 
 def log_to_trackers(accelerator: Accelerator) -> Callable[[Figures], None]:
-    """Return what ``accelerator.log`` does, without keeping the Accelerator and its models alive."""
+    """Return a function that calls ``accelerator.log``, without keeping the Accelerator alive."""
     trackers = accelerator.trackers
 
     def log(figures: Figures) -> None:
@@ -217,6 +219,6 @@ def finish_reports() -> None:
 
 
 def _finish_at_exit() -> None:
-    """After an error, the error is the last word, and the process must not linger."""
+    """Finish the reports at exit, unless an error ended the process."""
     if not hasattr(sys, "last_value"):
         finish_reports()

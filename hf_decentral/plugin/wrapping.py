@@ -1,4 +1,4 @@
-"""What changes in an Accelerator that a plugin is attached to: a few methods of that one object."""
+"""Patch the methods of one Accelerator so that they call the plugin's handler."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ if TYPE_CHECKING:
 
 
 class Wrapping:
-    """Replaces methods of one Accelerator by those that call a handler.
+    """Replaces methods of one Accelerator by versions that call a handler.
 
-    Optimizers join at the end of ``prepare``, when models have reached their device. One that was not
-    prepared, but trains a prepared model, joins at its first step.
+    Optimizers are registered with the handler at the end of ``prepare``, when models are on their device. One
+    that was not prepared, but trains a prepared model, is registered at its first step.
 
     Args:
         average_parameters: gives every worker the mean of all.
-        agree: raises unless all workers have the same settings.
+        check_agreement: raises unless all workers have the same settings.
         auto: chooses the topology, if it is ``"auto"``.
         report: starts with the first model, and finishes with the training.
     """
@@ -56,22 +56,23 @@ class Wrapping:
         self,
         accelerator: Accelerator,
         handler: SyncHandler,
-        unite: Callable[[], None],
-        agree: Callable[[], None],
+        average_parameters: Callable[[], None],
+        check_agreement: Callable[[], None],
         auto: Auto | None,
         report: RunReport,
     ) -> None:
         self._accelerator, self._handler = accelerator, handler
-        self._unite, self._agree, self._auto, self._report = unite, agree, auto, report
+        self._average_parameters, self._check_agreement = average_parameters, check_agreement
+        self._auto, self._report = auto, report
         self._depth = 0
-        self._new: list[nn.Module] = []
+        self._new_models: list[nn.Module] = []
         self._average = True
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
         if handler.config.mesh is not None or not is_sharded(accelerator):
             names += ["get_state_dict", "save_model"]
         if handler.replicas_differ:
             names += ["join_uneven_inputs", "wait_for_everyone"]
-            _watching()[self] = None
+            _get_step_watchers()[self] = None
         self._original = {name: getattr(accelerator, name) for name in names}
         for name in names:
             setattr(accelerator, name, getattr(self, f"_{name}"))
@@ -79,24 +80,24 @@ class Wrapping:
     def _prepare(self, *args: Any, **kwargs: Any) -> Any:
         has_model = any(isinstance(item, nn.Module) for item in args)
         if has_model:
-            self._begin(nn.ModuleList(item for item in args if isinstance(item, nn.Module)))
+            self._begin_run(nn.ModuleList(item for item in args if isinstance(item, nn.Module)))
         self._depth += 1
         try:
             sharded = has_model and self._handler.config.mesh is not None
-            with self._sharding_inside() if sharded else nullcontext():
+            with self._shard_within_worker() if sharded else nullcontext():
                 result = self._original["prepare"](*args, **kwargs)
         finally:
             self._depth -= 1
-        self._join_new()
+        self._register_prepared()
         return result
 
-    def _begin(self, model: nn.Module) -> None:
-        self._agree()
+    def _begin_run(self, model: nn.Module) -> None:
+        self._check_agreement()
         sharding = is_sharded(self._accelerator) if self._handler.config.mesh is None else ""
         self._report.start(model, self._accelerator.device, sharding)
 
     @contextmanager
-    def _sharding_inside(self) -> Iterator[None]:
+    def _shard_within_worker(self) -> Iterator[None]:
         """Let Accelerate shard a model over the devices of its worker only. Collective."""
         accelerator = self._accelerator
         policy = accelerator.state.fsdp_plugin.mixed_precision_policy
@@ -115,7 +116,7 @@ class Wrapping:
 
     def _prepare_optimizer(self, *args: Any, **kwargs: Any) -> Any:
         prepared = self._original["prepare_optimizer"](*args, **kwargs)
-        self._join_new()
+        self._register_prepared()
         return prepared
 
     @_disable_dynamo
@@ -129,7 +130,7 @@ class Wrapping:
     ) -> Any:
         accelerator, handler = self._accelerator, self._handler
         if not evaluation_mode and not self._depth:
-            self._begin(model)
+            self._begin_run(model)
         wraps = handler.reduces_gradients and not evaluation_mode
         if wraps and handler.config.workers > 1 and not is_sharded(accelerator):
             self._allow_wrapping(model)
@@ -144,32 +145,32 @@ class Wrapping:
         finally:
             accelerator.ddp_handler = own
         if not evaluation_mode:
-            self._new.append(prepared)
+            self._new_models.append(prepared)
             if not handler.is_stock and not hasattr(prepared, "no_sync"):  # loops written for DDP call it
                 prepared.no_sync = nullcontext
-        self._join_new()
+        self._register_prepared()
         return prepared
 
     def _allow_wrapping(self, model: nn.Module) -> None:
-        """Accelerate skips a model that was prepared for evaluation, and each worker would train alone."""
+        """Let Accelerate wrap a model that was prepared for evaluation, or each worker would train alone."""
         if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
             return
         if vars(model).pop("_is_accelerate_prepared", False) and model in self._accelerator._models:
             self._accelerator._models.remove(model)
 
-    def _join_new(self) -> None:
+    def _register_prepared(self) -> None:
         """Pass what was prepared to the handler. Collective."""
         if self._depth:
             return
         for prepared in self._accelerator._optimizers:
-            if self._join(prepared.optimizer) and prepared.scaler is not None:
+            if self._register_optimizer(prepared.optimizer) and prepared.scaler is not None:
                 self._report_overflows(prepared)
-        new, self._new = self._new, []
+        new, self._new_models = self._new_models, []
         for model in new:
             if model not in self._handler.models:
                 self._handler.prepare_model(model)
 
-    def _join(self, optimizer: Optimizer) -> bool:
+    def _register_optimizer(self, optimizer: Optimizer) -> bool:
         """Pass an optimizer to the handler, and return whether that decentralized it."""
         if optimizer in self._handler.optimizers:
             return False
@@ -190,16 +191,15 @@ class Wrapping:
         """
 
         @_disable_dynamo
-        def report(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        def mark_skipped(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
             handle = handle_of(optimizer)
             if handle is not None and handle.overflowed and self._handler.in_sync(optimizer):
                 prepared._accelerate_step_called = False
 
-        prepared.optimizer.register_step_pre_hook(report)
+        prepared.optimizer.register_step_pre_hook(mark_skipped)
 
     def _before_first_step(self, optimizer: Optimizer) -> None:
-        """In stock Accelerate the model averages its gradients, whoever steps it; here the optimizer has to
-        take part for that, prepared or not."""
+        """Register an optimizer that was not prepared; under DDP, too, its steps would be synchronized."""
         if optimizer in self._handler.optimizers:
             return  # the script has removed its handle
         if any(prepared.optimizer is optimizer for prepared in self._accelerator._optimizers):
@@ -210,12 +210,12 @@ class Wrapping:
             )
         models = find_trained_models(optimizer, self._accelerator._models)
         if models and self._handler.config.workers > 1:
-            # Equal, unless a checkpoint was loaded: then all go on from the mean.
+            # Equal, unless a checkpoint was loaded: then all continue from the mean.
             consensus.average_diverged(nn.ModuleList(models), self._handler.transport)
-        self._join(optimizer)
+        self._register_optimizer(optimizer)
 
     def _free_memory(self, *objects: Any) -> Any:
-        self._unite()  # of what is freed here, scripts save the model next
+        self._average_parameters()  # scripts often save the model right after this call
         self._report.finish()
         self._handler.reset()
         if self._auto is not None:
@@ -223,7 +223,7 @@ class Wrapping:
         return self._original["free_memory"](*objects)
 
     def _get_state_dict(self, model: nn.Module, unwrap: bool = True, average: bool | None = None) -> Any:
-        """As Accelerate's, with the consensus by default, and without the names that torch.compile adds.
+        """Return the state dict, by default of the workers' mean, without torch.compile's prefixes.
 
         Collective unless ``average=False``.
         """
@@ -237,7 +237,7 @@ class Wrapping:
     def _save_model(
         self, model: nn.Module, save_directory: Any, *args: Any, average: bool = True, **kwargs: Any
     ) -> Any:
-        """As Accelerate's, with the consensus by default. Collective unless ``average=False``."""
+        """Save the model, by default the workers' mean. Collective unless ``average=False``."""
         self._average = average
         try:
             return self._original["save_model"](model, save_directory, *args, **kwargs)
@@ -245,17 +245,16 @@ class Wrapping:
             self._average = True
 
     def _wait_for_everyone(self) -> None:
-        """As stock, and then every worker has the mean: scripts wait here before one of them saves the model,
-        and all workers take part anyway."""
+        """Wait for all workers and average their parameters, since scripts usually save the model next."""
         self._original["wait_for_everyone"]()
-        self._unite()
+        self._average_parameters()
 
     def _end_training(self) -> None:
-        """As stock, after a last chance to take the mean; a worker that tidies up after an error is alone."""
+        """Average the parameters and finish the report; after an error, wait for no other worker."""
         if sys.exc_info()[0] is not None:
             self._report.discard()
         elif dist.is_initialized() and self._handler.replicas_differ:
-            self._unite()
+            self._average_parameters()
         self._report.finish()
         self._original["end_training"]()
 
@@ -305,7 +304,7 @@ def ddp_kwargs(
 
 
 def handle_of(optimizer: Any) -> Gossip | None:
-    """The handle of an optimizer that gossips."""
+    """Return an optimizer's gossip handle, or None if it does not gossip."""
     try:
         return gossip(optimizer)
     except ParameterError:
@@ -313,26 +312,25 @@ def handle_of(optimizer: Any) -> Gossip | None:
 
 
 @cache
-def _watching() -> weakref.WeakKeyDictionary[Wrapping, None]:
-    """Return the ordered set of those that see the first step of every optimizer in this process.
+def _get_step_watchers() -> weakref.WeakKeyDictionary[Wrapping, None]:
+    """Return the wrappings that are told of every optimizer's first step in this process.
 
     One hook serves all and stays: garbage collection could remove it while torch iterates over the hooks.
     """
     wrappings: weakref.WeakKeyDictionary[Wrapping, None] = weakref.WeakKeyDictionary()
 
     @_disable_dynamo
-    def look(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def register_new_optimizer(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         for wrapping in list(wrappings):
-            if handle_of(optimizer) is None and not _nested(find_step_frame()):
+            if handle_of(optimizer) is None and not _is_nested_step(find_step_frame()):
                 wrapping._before_first_step(optimizer)
 
-    register_optimizer_step_pre_hook(look)
+    register_optimizer_step_pre_hook(register_new_optimizer)
     return wrappings
 
 
-def _nested(step: FrameType) -> bool:
-    """Whether a step, known by the frame of torch's function around it, is a part of another one: some
-    optimizers are made of others, which gossip as a whole."""
+def _is_nested_step(step: FrameType) -> bool:
+    """Return whether this frame of ``step()`` runs inside another optimizer's, which gossips for both."""
     below = step.f_back
     while below is not None and below.f_code is not step.f_code:
         below = below.f_back

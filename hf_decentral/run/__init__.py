@@ -77,7 +77,9 @@ def _parse_leniently(original: Method, parser: argparse.ArgumentParser, *args: A
 
 
 @contextmanager
-def _patched(options: Mapping[str, str], script_args: Sequence[str], folder: Path | None) -> Iterator[None]:
+def _apply_patches(
+    options: Mapping[str, str], script_args: Sequence[str], folder: Path | None
+) -> Iterator[None]:
     """Patch torch, Accelerate and transformers; after a success, report settings that were not used.
 
     Args:
@@ -125,11 +127,11 @@ def run_script(path: Path, words: Sequence[str], options: Mapping[str, str] | No
         LaunchError: there is no such file.
     """
     require_file(str(path))
-    with _patched(options or {}, words, path.resolve().parent):
-        _execute(path, words)
+    with _apply_patches(options or {}, words, path.resolve().parent):
+        _execute_as_main(path, words)
 
 
-def _execute(path: Path, words: Sequence[str]) -> None:
+def _execute_as_main(path: Path, words: Sequence[str]) -> None:
     sys.argv = [str(path), *words]
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = str(path.resolve().parent)
@@ -149,7 +151,7 @@ def run_module(name: str, words: Sequence[str], options: Mapping[str, str] | Non
         LaunchError: there is no such module.
     """
     find_module(name)
-    with _patched(options or {}, words, None):
+    with _apply_patches(options or {}, words, None):
         sys.argv = [name, *words]
         runpy.run_module(name, run_name="__main__", alter_sys=True)
 

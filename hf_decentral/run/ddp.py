@@ -63,8 +63,8 @@ class PlainDDP:
         self._flags = flags
         self._run: tuple[AllReduceHandler, RunReport] | None = None
         self._slots: MutableMapping[DistributedDataParallel, _HookSlot] = weakref.WeakKeyDictionary()
-        wrap(DistributedDataParallel, "__init__", self._init)
-        wrap(DistributedDataParallel, "register_comm_hook", self._register)
+        wrap(DistributedDataParallel, "__init__", self._init_ddp)
+        wrap(DistributedDataParallel, "register_comm_hook", self._register_comm_hook)
         register_optimizer_step_pre_hook(self._before_step)
 
     @property
@@ -72,13 +72,15 @@ class PlainDDP:
         """Whether the script has wrapped a model, to which the settings were applied."""
         return self._run is not None
 
-    def _init(self, original: Method, model: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
+    def _init_ddp(
+        self, original: Method, model: DistributedDataParallel, /, *args: Any, **kwargs: Any
+    ) -> None:
         caller = sys._getframe(2).f_globals.get("__name__", "")
         if caller.startswith(_MANAGED) or not dist.is_initialized():
             original(model, *args, **kwargs)
             return
         call = inspect.signature(original).bind(model, *args, **kwargs)
-        handler, report = self._run = self._run or self._begin()
+        handler, report = self._run = self._run or self._begin_run()
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
         if not sized:
             call.arguments["bucket_cap_mb"] = choose_bucket_mb(handler, call.arguments["module"])
@@ -91,7 +93,7 @@ class PlainDDP:
             handler.prepare_ddp(model)
         handler.prepare_model(model)
 
-    def _begin(self) -> tuple[AllReduceHandler, RunReport]:
+    def _begin_run(self) -> tuple[AllReduceHandler, RunReport]:
         """Return the handler and the report for all models of the script. Collective."""
         self._flags.apply()
         run, workers = default_to_all_reduce(resolve_settings({})), dist.get_world_size()
@@ -111,7 +113,9 @@ class PlainDDP:
         handler = AllReduceHandler(SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb))
         return handler, RunReport(handler, run)
 
-    def _register(self, original: Method, model: DistributedDataParallel, state: Any, hook: Method) -> None:
+    def _register_comm_hook(
+        self, original: Method, model: DistributedDataParallel, state: Any, hook: Method
+    ) -> None:
         slot = self._slots.get(model)
         if self._run is not None and model in self._run[0].models:  # the script's own call
             self._run[1].discard()  # its traffic is unknown

@@ -1,4 +1,4 @@
-"""Flags such as ``--optim`` and ``--topology`` for a script that does not parse them itself."""
+"""Apply flags such as ``--optim`` and ``--topology`` to a script that does not parse them itself."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ class Flags:
         self._unclaimed: dict[str, str] = {}
         for word, following in zip(script_args, [*script_args[1:], ""], strict=False):
             flag, equals, value = word.partition("=")
-            if flag.startswith("--") and _name(flag) in NAMES:
-                self._unclaimed[_name(flag)] = value if equals else following
-        self._export()
+            if flag.startswith("--") and _to_setting_name(flag) in NAMES:
+                self._unclaimed[_to_setting_name(flag)] = value if equals else following
+        self._export_to_environment()
 
     def leave_to(self, parser: argparse.ArgumentParser) -> None:
         """Leave the flags that a parser of the script declares, or accepts as abbreviations, to it."""
-        declared = [_name(flag) for flag in parser._option_string_actions]
+        declared = [_to_setting_name(flag) for flag in parser._option_string_actions]
         for name in list(self._unclaimed):
             if name in declared or (parser.allow_abbrev and any(d.startswith(name) for d in declared)):
                 del self._unclaimed[name]
@@ -58,9 +58,9 @@ class Flags:
         self._leave_declared()
         flags = self._unclaimed
         if _one_is_clearly_ours(flags):
-            warn_once(f"The script does not declare {_shown(flags)}; hf_decentral takes it.")
+            warn_once(f"The script does not declare {_format_flags(flags)}; hf_decentral takes it.")
             self.applied, self._unclaimed = flags | self.applied, {}
-            self._export()
+            self._export_to_environment()
         self.warn_unclaimed()
         return self.applied
 
@@ -69,11 +69,11 @@ class Flags:
         self._leave_declared()
         if self._unclaimed:
             warn_once(
-                f"{_shown(self._unclaimed)} has no effect unless the script reads it. To pass it to "
+                f"{_format_flags(self._unclaimed)} has no effect unless the script reads it. To pass it to "
                 "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
             )
 
-    def _export(self) -> None:
+    def _export_to_environment(self) -> None:
         for name in self.applied.keys() & settings.NAMES:
             os.environ[f"DECENTRAL_{name.upper()}"] = self.applied[name]
 
@@ -82,8 +82,10 @@ def are_ours(words: Sequence[str]) -> bool:
     """Return whether these arguments are nothing but flags that :class:`Flags` applies, with their values."""
     parts = [part for word in words for part in (word.split("=", 1) if word.startswith("--") else [word])]
     flags = dict(zip(parts[::2], parts[1::2], strict=False))
-    known = len(parts) % 2 == 0 and all(flag.startswith("--") and _name(flag) in NAMES for flag in flags)
-    return known and _one_is_clearly_ours({_name(flag): value for flag, value in flags.items()})
+    known = len(parts) % 2 == 0 and all(
+        flag.startswith("--") and _to_setting_name(flag) in NAMES for flag in flags
+    )
+    return known and _one_is_clearly_ours({_to_setting_name(flag): value for flag, value in flags.items()})
 
 
 def _one_is_clearly_ours(flags: Mapping[str, str]) -> bool:
@@ -93,9 +95,9 @@ def _one_is_clearly_ours(flags: Mapping[str, str]) -> bool:
     return bool(ours) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS
 
 
-def _shown(flags: Mapping[str, str]) -> str:
+def _format_flags(flags: Mapping[str, str]) -> str:
     return " ".join(f"--{name} {value}" for name, value in flags.items())
 
 
-def _name(flag: str) -> str:
+def _to_setting_name(flag: str) -> str:
     return flag.lstrip("-").replace("-", "_")

@@ -25,7 +25,7 @@ _MAX_DISTANCE = 0.5  # relative; two independent initializations are 1.4 apart
 
 
 class Followers:
-    """The copies that models had at their first step. It keeps neither models nor copies alive."""
+    """Tracks the copies of each model that existed at its first step, through weak references."""
 
     def __init__(self) -> None:
         # For each model: the checksums of its copies when they were last equal, by their container's id.
@@ -39,7 +39,7 @@ class Followers:
         """Record the copies of a model that are close to it and belong to no prepared model."""
         gc.collect()
         copies = _find_copies(model, prepared)
-        self._known[model] = {key: _checksums(copy) for key, copy in copies if _is_close(copy)}
+        self._known[model] = {key: _compute_checksums(copy) for key, copy in copies if _is_close(copy)}
 
     def forget(self) -> None:
         """Search again at the next step, since loading a checkpoint may have changed every copy."""
@@ -51,7 +51,7 @@ class Followers:
         copies = dict(_find_copies(model, prepared)) if known else {}
         gone = known.keys() - copies.keys()  # the script may build a new list or dictionary in every update
         for key, copy in copies.items():
-            if _checksums(copy) != known[key] if key in known else gone and _is_close(copy):
+            if _compute_checksums(copy) != known[key] if key in known else gone and _is_close(copy):
                 changed[copy[0][0].data_ptr()] = key, copy  # two containers may hold the same tensors
         lengths = transport.gather([len(copy) for _, copy in changed.values()])
         # A copy that only some workers update must not be mixed with stale ones, and several copies have no
@@ -65,7 +65,7 @@ class Followers:
                 mean = tensor.detach().to(weight.device, copy=True)
                 consensus.average_(mean, transport)
                 tensor.data.copy_(mean)
-            known[key] = _checksums(copy)
+            known[key] = _compute_checksums(copy)
         return True
 
 
@@ -112,5 +112,5 @@ def _is_close(copy: Copy) -> bool:
     return distance <= _MAX_DISTANCE**2 * sum(float(own.float().norm()) ** 2 for _, own in copy)
 
 
-def _checksums(copy: Copy) -> list[int]:
+def _compute_checksums(copy: Copy) -> list[int]:
     return consensus.compute_checksums([tensor for tensor, _ in copy])

@@ -33,7 +33,7 @@ _Ref = weakref.ref["UnmodifiedLoopPlugin"]
 
 
 class UnmodifiedLoopPlugin(DecentralizedPlugin):
-    """A plugin for a script that does not know about it. See the module's docstring."""
+    """Averages the replicas at the points where a script written for DDP expects them to be equal."""
 
     _attached = 0
     _rendezvous: Rendezvous | None = None
@@ -62,7 +62,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             # save_model calls this one.
             accelerator.get_state_dict = partial(self._get_state_dict, accelerator.get_state_dict)
         for name in ("save_state", "load_state", "get_state_dict", "prepare"):
-            setattr(accelerator, name, self._reading_quietly()(getattr(accelerator, name)))
+            setattr(accelerator, name, self._suppress_read_warnings()(getattr(accelerator, name)))
         if self.handler.replicas_differ:
             self.report.remark = (
                 "The script's own optimizer gossips. All replicas are also averaged after each epoch, before "
@@ -100,12 +100,12 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         """Search for copies of the weights at a model's first step, before the script has updated them."""
         for model in self.handler.models if self.handler.replicas_differ else ():
             if not self._followers.knows(model) and self._step and model in self._models_with_followers():
-                with self._reading_quietly():
+                with self._suppress_read_warnings():
                     self._followers.search(model, self.accelerator._models)
 
     def _average_followers(self) -> None:
         for model in self._models_with_followers():
-            with self._reading_quietly():
+            with self._suppress_read_warnings():
                 averaged = self._followers.average(model, self.accelerator._models, self.handles[0].transport)
             if not averaged:
                 warn_once(
@@ -115,7 +115,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
                 )
 
     def supersede(self) -> None:
-        """Record that the script has gone on to another Accelerator; it may still train with this one."""
+        """Record that the script has created another Accelerator; it may still train with this one."""
         self._superseded_at = self._step
 
     def iterate(self, batches: Iterator[Any], others: Iterable[_Ref] = ()) -> Iterator[Any]:
@@ -144,11 +144,11 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
                 continue
             # Some workers may have collected a plugin that is no longer in use, and others not.
             in_use = plugin is self or plugin._step != plugin._superseded_at
-            if in_use and plugin._diverged and plugin._evaluating():
+            if in_use and plugin._diverged and plugin._is_evaluating():
                 if plugin._all_arrive("evaluation"):
                     plugin.average_parameters()
                 else:
-                    plugin._warn("An evaluation that not all workers joined used")
+                    plugin._warn_of_replica("An evaluation that not all workers joined used")
             plugin._passes.append(new)
             yield ref, plugin._step
 
@@ -156,7 +156,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         if self._step != first_step and self._diverged and ended.ends_epoch(self._passes):
             self.average_parameters()
 
-    def _evaluating(self) -> bool:
+    def _is_evaluating(self) -> bool:
         trained = filter(self.exchanges_parameters, self.accelerator._models)
         return not torch.is_grad_enabled() or any(not model.training for model in trained)
 
@@ -174,11 +174,11 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             return
         if self.exchanges_parameters(module):
             self._quiet_reads = True  # once is enough
-            self._warn("A state_dict(), save_pretrained(), torch.save() or copy of the model took")
+            self._warn_of_replica("A state_dict(), save_pretrained(), torch.save() or copy of the model took")
 
     @contextmanager
-    def _reading_quietly(self) -> Iterator[None]:
-        """The Accelerator's own methods take the mean, or have their own warning."""
+    def _suppress_read_warnings(self) -> Iterator[None]:
+        """Silence the warning about reading a replica: the Accelerator's methods average or warn."""
         before, self._quiet_reads = self._quiet_reads, True
         try:
             yield
@@ -187,15 +187,15 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
 
     def _check_evaluation(self) -> None:
         if self._eval_at not in (None, self._step):
-            self._warn("An evaluation without a prepared DataLoader used")
+            self._warn_of_replica("An evaluation without a prepared DataLoader used")
 
     def check_end(self) -> None:
         """Warn if the script ended without ever seeing the mean of its final weights."""
         self._check_evaluation()
         if self._diverged and (self._saved_at != self._step or self._eval_at == self._step):
-            self._warn("What the script evaluated or saved by itself after the last step was")
+            self._warn_of_replica("What the script evaluated or saved by itself after the last step was")
 
-    def _warn(self, subject: str) -> None:
+    def _warn_of_replica(self, subject: str) -> None:
         warn_once(f"{subject} one worker's replica, not the mean of all workers. {_ADVICE}")
 
     def _free_memory(self, free: Callable[..., Any], *objects: Any) -> Any:
@@ -208,7 +208,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             if self._all_arrive("weights"):
                 self._saved_at = self._step
                 return get(model, unwrap, average=True)
-            self._warn("A save_model() or get_state_dict() that not all workers joined took")
+            self._warn_of_replica("A save_model() or get_state_dict() that not all workers joined took")
         return get(model, unwrap, average=False)
 
     def _save_state(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -64,7 +64,7 @@ class Patches:
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
             wrap(Accelerator, name, self._prepare)
         for loader in (DataLoaderShard, DataLoaderDispatcher):
-            wrap(loader, "__iter__", self._iterate)
+            wrap(loader, "__iter__", self._iterate_loader)
         wrap(BaseProcess, "run", self._run_child)
         self._ddp = PlainDDP(flags)
         self._hub_variables = _hub_variables()
@@ -143,16 +143,16 @@ class Patches:
             warn_once("accum and horizon have no effect: the script builds its own optimizer.")
         plugin.attach(accelerator)
         if not self._plugins:
-            wrap(nn.Module, "eval", self._eval)
+            wrap(nn.Module, "eval", self._set_eval_mode)
             for name in ("state_dict", "__getstate__"):
-                wrap(nn.Module, name, self._read)
+                wrap(nn.Module, name, self._read_module_state)
         for earlier in self._live_plugins():
             earlier.supersede()
         self._plugins.append(weakref.ref(plugin))  # a sweep must be able to free its earlier models
         self._latest = plugin
         return True
 
-    def _iterate(self, original: Method, loader: Any) -> Iterator[Any]:
+    def _iterate_loader(self, original: Method, loader: Any) -> Iterator[Any]:
         batches: Iterator[Any] = original(loader)
         # A prefetching thread runs ahead of the optimizer and must not touch the weights.
         if self._latest is None or threading.current_thread() is not threading.main_thread():
@@ -162,12 +162,12 @@ class Patches:
         owner = next(owners, self._latest)
         return owner.iterate(batches, [ref for ref in self._plugins if ref() is not owner])
 
-    def _eval(self, original: Method, model: nn.Module) -> Any:
+    def _set_eval_mode(self, original: Method, model: nn.Module) -> Any:
         for plugin in self._live_plugins():
             plugin.note_eval(model)
         return original(model)
 
-    def _read(self, original: Method, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    def _read_module_state(self, original: Method, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if "destination" not in kwargs:  # state_dict() passes it to submodules
             for plugin in self._live_plugins():
                 plugin.note_read(module)

@@ -97,7 +97,7 @@ def test_values_that_cannot_be_meant(explicit: dict[str, Any], near: str) -> Non
 def test_all_reduce_has_plain_gradients_or_codes() -> None:
     for code in ("bf16", "int8", "int4"):
         assert resolve_settings({"topology": "allreduce", "averaging": code}, {}).averaging == code
-    with pytest.raises(SettingsError, match="travel as they are or as bf16, int8, int4"):
+    with pytest.raises(SettingsError, match=r"top_k.*\n.*bf16, int8, int4"):
         resolve_settings({"topology": "allreduce", "averaging": "top_k"}, {})
     # The baseline of a run whose launch file names a method for neighbours is the plain one.
     for name in ("int8", "bf16"):
@@ -163,7 +163,7 @@ def test_a_single_number_is_that_of_hosts() -> None:
         2,
     )  # the stronger place
     for hosts in (None, "4,4"):
-        with pytest.raises(SettingsError, match="goes with a number of hosts"):
+        with pytest.raises(SettingsError, match="workers_per_host=4"):
             resolve_settings({"hosts": hosts, "workers_per_host": 4}, {})
 
 

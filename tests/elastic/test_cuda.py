@@ -81,7 +81,7 @@ def exchange(group, case, gpu):
             gpu.main_places.clear()
         if case == "gossip":
             own = model.weight.grad.flatten().clone()
-            result = gossip._exchange(group, topology.build("ring", 2)(0), own, Staging(own)) + 0
+            result = gossip._exchange_weights(group, topology.build("ring", 2)(0), own, Staging(own)) + 0
             continue
         with patch.object(GradientMean, "_gather_used", lambda *_: iter(())):
             for job in mean.finish(HostNote(0, 0, 0)):

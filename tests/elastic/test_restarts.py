@@ -64,7 +64,7 @@ def test_a_restarted_trainer_resumes_or_refuses(tmp_path):
 
 
 def _without_files(rank, store, folder):
-    with pytest.raises(CheckpointError, match="would start at step 0, but slot 1"):
+    with pytest.raises(CheckpointError, match="step 0.*slot 1"):
         trainer(f"{folder}/{rank}", max_steps=4, slots=2).train()
 
 
@@ -86,7 +86,7 @@ def _without_lighthouse(rank, folder):
         assert len(again.model.seen) == 2
     Path(folder, "slot-1/checkpoints").mkdir()
     Path(folder, "slot-1/checkpoint-4").rename(Path(folder, "slot-1/checkpoints/step_00000004"))
-    with pytest.raises(CheckpointError, match="of a run with a lighthouse"):
+    with pytest.raises(CheckpointError, match="lighthouse"):
         RunFolder(again.plugin, folder, {}, resume=False)
 
 

@@ -77,7 +77,7 @@ def test_one_hosts_results_keep_all_from_starting_before_them():
     def refusal(step):
         return quorum.refuse_start(quorum.next_roster([fresh(0), fresh(1, step=step), fresh(2, saved=30)]))
 
-    assert "start at step 20, but slot 2" in str(refusal(20))
+    assert "step 20" in str(refusal(20)) and "slot 2" in str(refusal(20))
     assert refusal(30) is None
 
 

@@ -48,7 +48,7 @@ def test_the_log_says_what_gossip_sends_before_the_switch():
     ],
 )
 def test_gossip_refuses_them(call):
-    with pytest.raises(SettingsError, match="gossip sends weights"):
+    with pytest.raises(SettingsError, match="='int[12]'"):
         call()
 
 

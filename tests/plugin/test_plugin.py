@@ -434,7 +434,7 @@ def test_attach_says_what_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     for again in (plugin, DecentralizedPlugin()):
         with pytest.raises(LaunchError, match="attached already"):
             again.attach(accelerate)
-    with pytest.raises(LaunchError, match="same number of optimizer steps"):
+    with pytest.raises(LaunchError, match="join_uneven_inputs"):
         accelerate.join_uneven_inputs([model()])
     late = accelerator()
     late.prepare(model())

@@ -203,11 +203,11 @@ def refused(rank: int, workers: int, version: int, topology: str) -> None:
 @pytest.mark.parametrize(
     ("workers", "version", "topology", "message"),
     [
-        (0, 2, "aer", "FSDP shares one model among all 4 processes"),
+        (0, 2, "aer", "all 4 processes"),
         (0, 1, "aer", "fsdp_version to 2"),
-        (2, 2, "auto", "topology='auto' was given to workers of several devices"),
+        (2, 2, "auto", "='auto'"),
     ],
 )
-def test_what_cannot_be_had_is_said_before_training(workers: int, version: int, topology: str, message: str):
+def test_unsupported_sharding_is_refused_before_training(workers: int, version: int, topology: str, message: str):
     for outcome in outcomes(4, refused, workers, version, topology):
         assert message in outcome.error
