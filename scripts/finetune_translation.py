@@ -27,7 +27,11 @@ from torch.utils.data import DataLoader
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 
 from hf_decentral import files
-from hf_decentral.checkpoint.folder import is_complete, lacks_mean
+from hf_decentral.checkpoint.directory import (
+    TRAINER_PREFIX,
+    CheckpointDir,
+)
+from hf_decentral.checkpoint.folder import lacks_mean
 from hf_decentral.errors import DataError, SettingsError, no_traceback
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.preparing import preparing
@@ -52,7 +56,7 @@ from hf_decentral.text.models import read_inner_dropout, task_prefix
 from hf_decentral.text.pairs import clean
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
 from hf_decentral.trainer.arguments import resolve_arguments
-from hf_decentral.trainer.saving import checkpoints, complete
+from hf_decentral.trainer.saving import RESUME_LATEST
 
 # Defaults from scratch (the paper's), and with --model.
 DEFAULTS = {
@@ -235,10 +239,10 @@ def choose_inner_dropout(s: Settings) -> float | None:
     resumed = s.resume_from_checkpoint
     if s.inner_dropout is not None or not resumed:
         return s.inner_dropout
-    if resumed not in (True, "True", "true", "auto"):
+    if resumed not in RESUME_LATEST:
         return read_inner_dropout(Path(resumed))
-    saved = complete(Path(s.output_dir))
-    return read_inner_dropout(saved[max(saved)]) if saved else None
+    latest = CheckpointDir(s.output_dir, TRAINER_PREFIX).find_latest()
+    return read_inner_dropout(latest) if latest else None
 
 
 def prepare(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
@@ -299,10 +303,10 @@ def begin(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLog]:
 
 def use_last(trainer: TranslationTrainer, number: int) -> None:
     """Put the mean of the last checkpoints' weights into the model."""
-    saved = checkpoints(Path(trainer.args.output_dir))
+    saved = CheckpointDir(trainer.args.output_dir, TRAINER_PREFIX).list_complete()
     # A higher step than the last one is of another run in the same folder.
     folders = [folder for step, folder in saved.items() if step <= trainer.state.global_step]
-    folders = [folder for folder in folders if is_complete(folder) and not lacks_mean(folder)]
+    folders = [folder for folder in folders if not lacks_mean(folder)]
     trainer.model.load_state_dict(average_checkpoints(folders[-number:]), strict=False)
 
 

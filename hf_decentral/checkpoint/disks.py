@@ -8,28 +8,30 @@ import shutil
 import socket
 import tempfile
 import uuid
-from collections.abc import Iterator
+import zlib
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
+from typing import Any
 
-from hf_decentral.checkpoint.folder import Gather
-
+Gather = Callable[[Any], list[Any]]  # takes this rank's value, and returns those of all ranks
 logger = logging.getLogger(__name__)
 
 
-def find_writers(folder: Path, rank: int, gather: Gather) -> list[int]:
+def find_writers(folder: Path, rank: int, gather: Gather, name: str = "") -> list[int]:
     """Return the lowest rank on each disk that holds ``folder``, which is created. Collective.
 
     Paths and host names prove nothing, so each process leaves a file there and looks for those of the others.
+    ``name`` is the entry to be created in ``folder``; processes that differ in it get separate writers.
     """
-    prefix = f".disk-{gather(uuid.uuid4().hex)[0]}-"
+    prefix = f".disk-{gather(uuid.uuid4().hex)[0]}-{zlib.crc32(os.fsencode(name))}-"
     marker = folder / f"{prefix}{rank}"
     try:
         with suppress(OSError):  # this process then counts as a writer, and its save reports the error
             folder.mkdir(parents=True, exist_ok=True)
             marker.touch()
-        gather(None)
+        gather(None)  # all markers exist
         first = not any(os.path.exists(folder / f"{prefix}{other}") for other in range(rank))
         return [other for other, writes in enumerate(gather(first)) if writes]
     finally:

@@ -14,11 +14,12 @@ import re
 import shutil
 import uuid
 import zlib
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from hf_decentral.checkpoint.disks import Gather, find_writers
 from hf_decentral.errors import CheckpointError, DecentralizedError, format_by_worker
 
 MANIFEST = "decentral.json"
@@ -26,7 +27,6 @@ JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enabl
 WORKER = "decentral_worker_{}.pt"
 REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
 _WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
-Gather = Callable[[Any], list[Any]]
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
@@ -101,14 +101,9 @@ class Saving:
     def open(self) -> None:
         """Make an empty folder on every disk. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
+        writers = find_writers(self.target.parent, self._worker, self._gather, self.target.name)
+        self.keeper, self.disks = self._worker in writers, len(writers)
         self.together(lambda: self._make() if self.keeper else None)
-        while True:
-            sees = self._gather(self.keeper or (self.path / self._token).exists())
-            if all(sees):
-                return
-            first = sees.index(False) == self._worker  # one at a time: two hosts may share a second disk
-            self.keeper, self.disks = self.keeper or first, self.disks + 1
-            self.together(self._make if first else lambda: None)
 
     def _make(self) -> None:
         if self.target.exists() and not self.target.is_dir():
@@ -276,18 +271,6 @@ def check(folder: Path, own: Collection[str], first: bool) -> None:
             raise Unfit(f"{name} is damaged: its bytes are not those that were written")
 
 
-def number_of(folder: Path, prefix: str) -> int | None:
-    """The number behind the prefix in the name of a folder, or None."""
-    digits = folder.name.removeprefix(prefix)
-    return int(digits) if digits != folder.name and digits.isdecimal() else None
-
-
-def numbered(parent: Path, prefix: str) -> dict[int, Path]:
-    """The folders with that prefix and a number, the lowest number first; complete or not."""
-    numbers = {path: number_of(path, prefix) for path in parent.glob(f"{prefix}*") if path.is_dir()}
-    return dict(sorted((number, path) for path, number in numbers.items() if number is not None))
-
-
 def has_manifest(folder: Path) -> bool:
     """Return whether a save to this folder was committed."""
     return (folder / MANIFEST).is_file()
@@ -312,31 +295,3 @@ def is_complete(folder: Path) -> bool:
     except (OSError, ValueError):
         return False
     return not (folder / JIT_MARKER).exists()
-
-
-def last_common(
-    folders: Iterable[Path], gather: Gather, complete: Callable[[Path], bool] = is_complete
-) -> Path | None:
-    """The last of these folders, oldest first, that is complete and of one save on all workers. Collective.
-
-    Hosts that share no disk may have stopped at different ones.
-    """
-    own = {(path.name, read_manifest(path).get("token")): path for path in folders if complete(path)}
-    common = set.intersection(*map(set, gather(list(own))))
-    return next((path for key, path in reversed(own.items()) if key in common), None)
-
-
-def delete_oldest(folders: Sequence[Path], limit: int | None, best: Path | None = None) -> None:
-    """Delete the oldest of these checkpoints, oldest first, until ``limit`` are left; None keeps all.
-
-    The last one always stays, the last with finite weights, the last such with the mean, and the ``best``.
-    """
-    if limit is None:
-        return
-    manifests = {folder: read_manifest(folder) for folder in folders}
-    finite = [folder for folder, manifest in manifests.items() if manifest and manifest.get("finite", True)]
-    with_mean = [folder for folder in finite if REPLICAS not in manifests[folder]]
-    stay = {*folders[-1:], *finite[-1:], *with_mean[-1:], best}
-    old = [folder for folder in folders if folder not in stay]
-    for folder in old[: max(0, len(folders) - limit)]:
-        shutil.rmtree(folder, ignore_errors=True)

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 
 from hf_decentral.checkpoint.signals import DeferredSignals, protect_loader_workers
-from hf_decentral.engine import last_round, stopping
+from hf_decentral.engine import stopping
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
 from hf_decentral.transport.lost import describe_cause
@@ -113,6 +113,8 @@ class Preemption:
 
     def save_and_exit(self, save: Callable[[], object]) -> NoReturn:
         """Call ``save``, which may return its folder, and raise :class:`Preempted`. Collective."""
+        from hf_decentral.engine import last_round  # All-Reduce does not otherwise load the gossip step
+
         rank, number = self._cause or (self._rank, signal.SIGTERM)
         self._ending.set()
         try:
@@ -148,6 +150,8 @@ class Preemption:
         """Agree on the last step; then see that a slow exchange does not keep this process from it."""
         self._watch(store)
         if self._stop_step != _NEVER and not self._ending.wait(_patience_seconds()):
+            from hf_decentral.engine import last_round
+
             while not self._ending.wait(_POLL_SECONDS):
                 last_round.interrupt_waits(_WAIT_SECONDS)
 

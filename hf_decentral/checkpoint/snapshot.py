@@ -6,7 +6,7 @@ import random
 from collections.abc import Collection, Iterable
 from copy import deepcopy
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -16,10 +16,11 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
 from hf_decentral.averaging.rules import is_worker_local
-from hf_decentral.engine import Gossip
 from hf_decentral.engine.bucket import to_local
-from hf_decentral.engine.hooks import STATE_KEY
 from hf_decentral.engine.sharing import is_dtensor
+
+if TYPE_CHECKING:
+    from hf_decentral.engine.step import Gossip
 
 State = dict[str, Any]
 
@@ -152,6 +153,8 @@ def put_shared(accelerator: Accelerator, state: State) -> None:
 
 def restart(accelerator: Accelerator, handles: list[Gossip], weights: list[State], state: State) -> None:
     """Go on with given weights and the settings (not the moments) of a snapshot's optimizers."""
+    from hf_decentral.engine.hooks import STATE_KEY  # All-Reduce does not otherwise load the gossip step
+
     for handle in handles:
         handle.discard()
     for model, values in zip(get_models(accelerator), weights, strict=True):

@@ -27,21 +27,20 @@ from accelerate.utils import load as load_plain
 from safetensors.torch import load_file, save_file
 
 from hf_decentral.checkpoint import replicas, snapshot
-from hf_decentral.checkpoint.disks import announce_disks
+from hf_decentral.checkpoint.directory import (
+    ACCELERATE_PREFIX,
+    CheckpointDir,
+)
+from hf_decentral.checkpoint.disks import Gather, announce_disks
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
     REPLICAS,
     WORKER,
-    Gather,
     Saving,
     check,
-    delete_oldest,
     is_complete,
     lacks_mean,
-    last_common,
     not_loaded,
-    number_of,
-    numbered,
     other_run,
     read_manifest,
     run_on_all_ranks,
@@ -55,7 +54,6 @@ from hf_decentral.errors import CheckpointError
 _CUSTOM = "decentral_custom_{}.pkl"
 _HOOKS = "decentral_hooks"  # without the mean, save hooks see one replica, and write it here
 RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
-_NUMBERED = "checkpoint_"
 logger = logging.getLogger(__name__)
 
 
@@ -257,9 +255,9 @@ def save_state(
     """
     accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
     if project.automatic_checkpoint_naming:
-        last = max(numbered(_parent(plugin), _NUMBERED), default=-1)
+        last = max(_get_directory(plugin).list_all(), default=-1)
         project.iteration = max(plugin.handler.gather(max(project.iteration, last + 1)))
-        target = _parent(plugin) / f"{_NUMBERED}{project.iteration}"
+        target = _get_directory(plugin).get_path(project.iteration)
     else:
         target = _named(output_dir)
     saving = Saving(target, accelerator.process_index, plugin.handler.gather)
@@ -270,7 +268,7 @@ def save_state(
     facts["fingerprint"] = snapshot.fingerprint(accelerator)
     saving.commit(build_manifest(plugin, target, plugin.handler.gather) | facts)
     if project.automatic_checkpoint_naming and saving.keeper:
-        delete_oldest(list(numbered(target.parent, _NUMBERED).values()), project.total_limit)
+        _get_directory(plugin).rotate(project.total_limit)
     project.iteration += 1
     return target
 
@@ -358,9 +356,12 @@ def load_state(
     """
     accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
     if input_dir is None and project.automatic_checkpoint_naming:
-        folders = list(numbered(_parent(plugin), _NUMBERED).values())
-        last = folders[-1] if folders else _parent(plugin) / f"{_NUMBERED}0"
-        folder = last_common(folders, plugin.handler.gather, lambda f: is_complete(f) or _is_stock(f)) or last
+        directory = _get_directory(plugin)
+        latest = directory.find_latest_on_all_ranks(
+            plugin.handler.gather, lambda f: is_complete(f) or _is_stock(f)
+        )
+        # Without one, loading the newest folder reports what it lacks.
+        folder = latest or directory.get_path(max(directory.list_all(), default=0))
     else:
         folder = _named(input_dir)
     saving = Saving(folder, accelerator.process_index, plugin.handler.gather)
@@ -373,8 +374,8 @@ def load_state(
         check_one_save(plugin, folder, read_manifest(folder).get("token"))
         mean = replicas.read_mean(folder, plugin.handler, accelerator)
     restore(plugin, folder, lambda: _read(plugin, folder, mean), lambda *read: _put(plugin, folder, *read))
-    number = number_of(folder, _NUMBERED)
-    if project.automatic_checkpoint_naming and number is not None:
+    number = _get_directory(plugin).parse_number(folder) if project.automatic_checkpoint_naming else None
+    if number is not None:
         project.iteration = number + 1
 
 
@@ -438,9 +439,9 @@ def _put(plugin: Run, folder: Path, state: State, same: bool) -> None:
     plugin.progress.load_state_dict(state.get("progress", {}))
 
 
-def _parent(plugin: Run) -> Path:
-    """Where numbered checkpoints lie."""
-    return Path(plugin.accelerator.project_dir).absolute() / "checkpoints"
+def _get_directory(plugin: Run) -> CheckpointDir:
+    """Return the directory that Accelerate's automatic checkpoint naming uses."""
+    return CheckpointDir(Path(plugin.accelerator.project_dir).absolute(), ACCELERATE_PREFIX)
 
 
 def _named(folder: str | os.PathLike[str] | None) -> Path:

@@ -7,6 +7,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hf_decentral.checkpoint.directory import (
+    RUN_FOLDER_PREFIX,
+    TRAINER_PREFIX,
+)
 from hf_decentral.codecs.formats import QUANTIZED, describe_format
 from hf_decentral.errors import LaunchError
 
@@ -77,7 +81,7 @@ class Task:
 
     script: str
     eval_flag: str
-    checkpoints: str
+    checkpoint_prefix: str
     sizes: Mapping[str, Size]
 
 
@@ -85,7 +89,7 @@ TASKS = {
     "gpt2": Task(
         "pretrain_gpt2.py",
         "eval_every",
-        "checkpoints/step_*",
+        RUN_FOLDER_PREFIX,
         {
             "tiny": Size(
                 "gpt2_tiny.yaml",
@@ -101,7 +105,7 @@ TASKS = {
     "translation": Task(
         "finetune_translation.py",
         "eval_steps",
-        "checkpoint-*",
+        TRAINER_PREFIX,
         {
             "tiny": Size("transformer_tiny.yaml"),
             "small": Size(

@@ -10,7 +10,9 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.checkpoint.folder import is_complete
+from hf_decentral.checkpoint.directory import (
+    CheckpointDir,
+)
 from hf_decentral.errors import CheckpointError, DataError, not_writable
 from hf_decentral.experiments.catalog import TASKS
 from hf_decentral.experiments.experiment import DATA_FLAGS, Experiment, Job
@@ -34,6 +36,7 @@ class RunState:
     def __init__(self, experiment: Experiment, job: Job, platform: str) -> None:
         self.job = job
         self._task = experiment.task
+        self._checkpoints = CheckpointDir(job.folder, TASKS[experiment.task].checkpoint_prefix)
         values = {**experiment.recipe_values, **job.flags}
         self.settings = {name: str(value) for name, value in values.items()}
         for name in _INPUT_FLAGS:
@@ -55,12 +58,9 @@ class RunState:
             return False
         return True
 
-    def _checkpoints(self) -> list[Path]:
-        return list(self.job.folder.glob(TASKS[self._task].checkpoints))
-
     def changes(self) -> list[str]:
         """List how the settings of the folder's results or checkpoints differ from the job's."""
-        if not self.finished and not self._checkpoints():
+        if not self.finished and not self._checkpoints.list_all():
             return []
         try:
             before: dict[str, Any] = dict(json.loads((self.job.folder / RECORD).read_text(encoding="utf-8")))
@@ -83,19 +83,19 @@ class RunState:
 
     def resume_flags(self) -> list[str]:
         """Return the flags with which the script continues from its last complete checkpoint, if any."""
-        complete = list(filter(is_complete, self._checkpoints()))
-        if not complete or self.changes():
+        latest = self._checkpoints.find_latest()
+        if latest is None or self.changes():
             return []
         if self._task == "gpt2":
             return ["--resume"]
-        return [f"--resume_from_checkpoint={max(complete, key=lambda path: (len(path.name), path.name))}"]
+        return [f"--resume_from_checkpoint={latest}"]
 
     def prepare(self, overwrite: bool) -> None:
         """Remove results that the run will replace, and record its settings."""
         folder = self.job.folder
         try:
             if overwrite and self.changes():
-                for checkpoint in self._checkpoints():
+                for checkpoint in self._checkpoints.list_all().values():
                     shutil.rmtree(checkpoint)
             if not self.resume_flags():
                 for name in _RESULTS:

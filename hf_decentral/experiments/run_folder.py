@@ -12,7 +12,11 @@ from typing import Any
 from torch.optim import Optimizer
 
 from hf_decentral import files
-from hf_decentral.checkpoint.folder import delete_oldest, is_complete, last_common, numbered, run_on_all_ranks
+from hf_decentral.checkpoint.directory import (
+    RUN_FOLDER_PREFIX,
+    CheckpointDir,
+)
+from hf_decentral.checkpoint.folder import run_on_all_ranks
 from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
@@ -53,7 +57,7 @@ class RunFolder:
         fixed: Iterable[str] = (),
     ) -> None:
         self.plugin, self.accelerator, self.output = plugin, plugin.accelerator, Path(output)
-        self._folder = self.output / "checkpoints"
+        self._directory = CheckpointDir(output, RUN_FOLDER_PREFIX)
         refusal = (
             f"the run cannot begin in {output!r}",
             "every host has a folder that it can write to",
@@ -70,20 +74,20 @@ class RunFolder:
         complete = bool(self.checkpoints())
         if complete and not resume:
             raise CheckpointError(
-                f"{str(self._folder)!r} holds checkpoints of an earlier run",
+                f"{str(self._directory.folder)!r} holds checkpoints of an earlier run",
                 "a new run begins in a folder without checkpoints",
                 "go on from them with --resume, or give another --output_dir, or delete them",
             )
-        if not complete and any(_has_checkpoint(str(slot)) for slot in self.output.glob("slot-*")):
+        if not complete and self._directory.find_latest(*self._directory.list_slots()):
             raise CheckpointError(
                 f"{str(self.output)!r} holds checkpoints of a run with a lighthouse",
                 "a run without one does not replace its results",
                 "continue with --lighthouse, or with --resume and a slot-K folder in it as --output_dir",
             )
         if resume and not complete:
-            broken = ", ".join(sorted(path.name for path in self._folder.glob("step_*")))
+            broken = ", ".join(path.name for path in self._directory.list_all().values())
             raise CheckpointError(
-                f"{str(self._folder)!r} holds no complete checkpoint"
+                f"{str(self._directory.folder)!r} holds no complete checkpoint"
                 + (f" (only incomplete ones: {broken})" if broken else ""),
                 "--resume goes on from a checkpoint that was saved completely",
                 "start without --resume, or give that run's --output_dir; see --save_every",
@@ -110,7 +114,7 @@ class RunFolder:
         others = [f"{n} was {before.get(n)!r} and is {settings[n]!r}" for n in fixed if n in changed]
         if others:
             raise CheckpointError(
-                f"{str(self._folder)!r} is the checkpoint of another run: {', '.join(others)}",
+                f"{str(self._directory.folder)!r} is the checkpoint of another run: {', '.join(others)}",
                 "a run goes on with the model and the data that it began with",
                 "give the settings it was started with, or another --output_dir",
             )
@@ -122,7 +126,7 @@ class RunFolder:
 
     def checkpoints(self) -> list[Path]:
         """The complete checkpoints, oldest first; the manifest is what is written last into one."""
-        return [path for path in numbered(self._folder, "step_").values() if is_complete(path)]
+        return list(self._directory.list_complete().values())
 
     def save(self, step: int) -> Path:
         """Save every worker's replica and registered objects; the last two checkpoints stay. Collective.
@@ -130,10 +134,10 @@ class RunFolder:
         Raises:
             CheckpointError: on every worker, where one could not write; the checkpoints before are kept.
         """
-        path = self._folder / f"step_{step:08d}"
+        path = self._directory.get_path(step, digits=8)
         self.accelerator.save_state(str(path))
         if self.accelerator.is_local_main_process:
-            delete_oldest(self.checkpoints(), _CHECKPOINTS)
+            self._directory.rotate(_CHECKPOINTS, candidates=self.checkpoints())
         return path
 
     def load(self, optimizer: Optimizer) -> None:
@@ -146,10 +150,10 @@ class RunFolder:
             CheckpointError: on every worker, where one cannot read its part; nothing is changed.
         """
         asked = hyperparameters(optimizer)
-        last = last_common(self.checkpoints(), self.plugin.handler.gather)
+        last = self._directory.find_latest_on_all_ranks(self.plugin.handler.gather)
         if last is None:
             raise CheckpointError(
-                f"no checkpoint in {str(self._folder)!r} is one that all workers have",
+                f"no checkpoint in {str(self._directory.folder)!r} is one that all workers have",
                 "hosts that share no disk go on from a save that each of them kept",
                 "see that every worker is on the host where it was, or copy a checkpoint to all hosts",
             )
@@ -178,22 +182,20 @@ class RunFolder:
 
 def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:
     """Return whether any worker finds a complete checkpoint in a run's folder. Collective."""
-    return any(plugin.handler.gather(_has_checkpoint(output)))
-
-
-def _has_checkpoint(output: str) -> bool:
-    return any(map(is_complete, numbered(Path(output, "checkpoints"), "step_").values()))
+    latest = CheckpointDir(output, RUN_FOLDER_PREFIX).find_latest()
+    return any(plugin.handler.gather(latest is not None))
 
 
 def slot_folder(output: str, slot: int | None) -> str:
     """Return a host's own folder; refuse the output of an ordinary run, whose results it would replace."""
-    if _has_checkpoint(output):
+    directory = CheckpointDir(output, RUN_FOLDER_PREFIX)
+    if directory.find_latest():
         raise CheckpointError(
             f"{output!r} holds checkpoints of a run without a lighthouse",
             "with a lighthouse each host resumes from a folder of its own",
             "continue that run without --lighthouse, or give another --output_dir",
         )
-    return str(Path(output, f"slot-{slot}"))
+    return str(directory.get_slot(slot).root)
 
 
 def mark_unfinished(folder: Path) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -17,8 +16,11 @@ from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral.checkpoint.directory import (
+    ACCELERATE_PREFIX,
+    CheckpointDir,
+)
 from hf_decentral.checkpoint.disks import announce_disks, find_writers
-from hf_decentral.checkpoint.folder import numbered
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Settings
 from hf_decentral.engine.gradient_handler import AllReduceHandler
@@ -102,16 +104,16 @@ class PlainLoop:
                 "accelerator.wait_for_everyone()."
             )
             return save(output_dir, *args, **kwargs)
-        folder = Path(project.project_dir, "checkpoints") if automatic else Path(output_dir)
+        folder = (
+            CheckpointDir(project.project_dir, ACCELERATE_PREFIX).folder if automatic else Path(output_dir)
+        )
         writers = find_writers(folder, accelerator.process_index, self._handler.gather)
         self._handler.gather(None)  # the markers are gone before Accelerate lists the folder
         if accelerator.is_main_process:
             announce_disks(str(folder if automatic else folder.parent), len(writers))
         elif automatic and project.total_limit is not None and accelerator.process_index in writers:
             # Accelerate deletes on the first host only.
-            earlier = list(numbered(folder, "checkpoint_").values())
-            for old in earlier[: max(0, len(earlier) + 1 - project.total_limit)]:
-                shutil.rmtree(old)
+            CheckpointDir(project.project_dir, ACCELERATE_PREFIX).make_room(project.total_limit)
         given, project.save_on_each_node = project.save_on_each_node, accelerator.process_index in writers
         try:
             return save(output_dir, *args, **kwargs)

@@ -6,23 +6,18 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-from transformers import Trainer
+from typing import Any
 
 from hf_decentral.checkpoint.disks import announce_disks, find_writers, staged
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.saving import save_where_asked
+from hf_decentral.trainer.upstream import TrainerMixin
 
 logger = logging.getLogger(__name__)
-if TYPE_CHECKING:
-    _Base = Trainer
-else:
-    _Base = object
 
 
-class SavesOnEachDisk(_Base):
+class SavesOnEachDisk(TrainerMixin):
     """A Trainer mixin that decides ``args.should_save`` by disk, where the stock Trainer goes by rank."""
 
     plugin: DecentralizedPlugin

@@ -12,13 +12,17 @@ import torch
 from transformers.trainer import TRAINING_ARGS_NAME
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
+from hf_decentral.checkpoint.directory import (
+    TRAINER_PREFIX,
+    CheckpointDir,
+)
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.configs import describe_rows, digest
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.errors import LeftBehind
 from hf_decentral.plugin.dealing import check_indexed, deal_batches, shard_dataset
 from hf_decentral.plugin.elastic import unsupported
-from hf_decentral.trainer.saving import complete
+from hf_decentral.trainer.saving import RESUME_LATEST
 
 logger = logging.getLogger(__name__)
 Method = Callable[..., Any]
@@ -68,7 +72,9 @@ class ElasticTraining:
             if getattr(trainer.args, name):
                 raise unsupported(f"--{name}", reason)
         self._output = trainer.args.output_dir
-        self._own = str(Path(self._output, f"slot-{handler.elastic.slot}"))
+        self._checkpoints = CheckpointDir(self._output, TRAINER_PREFIX)
+        self._slot_checkpoints = self._checkpoints.get_slot(handler.elastic.slot)
+        self._own = str(self._slot_checkpoints.root)
         self._resume: Any = None
         self._saved = self._epoch = 0
         self._rows: dict[str, str] = {}
@@ -83,10 +89,10 @@ class ElasticTraining:
         if trial is not None:
             raise unsupported("a hyperparameter search", "all hosts train one model")
         self._resume, self._saved = resume_from_checkpoint, self._saved_step()
-        if resume_from_checkpoint in (True, "True", "true", "auto"):
+        if resume_from_checkpoint in RESUME_LATEST:
             # A restarted host may have none, and the run may have begun without a lighthouse.
-            found = complete(Path(self._output), Path(self._own))
-            resume_from_checkpoint = str(found[max(found)]) if found else None
+            latest = self._slot_checkpoints.find_latest(self._checkpoints)
+            resume_from_checkpoint = str(latest) if latest else None
         check_indexed(trainer.train_dataset)
         trainer.args.output_dir = self._own
         try:
@@ -185,7 +191,7 @@ class ElasticTraining:
         if self._own in _trained_in or not own.is_dir():
             return 0
         has_model = any(Path(folder, TRAINING_ARGS_NAME).exists() for folder in (own, self._output))
-        return max(complete(own), default=int(has_model))
+        return max(self._slot_checkpoints.list_complete(), default=int(has_model))
 
     def _get_batch_samples(self, get: Method, *args: Any, **kwargs: Any) -> Any:
         """Normalize the loss by the tokens of all hosts, as under DDP."""

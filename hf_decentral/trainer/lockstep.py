@@ -13,7 +13,7 @@ from typing import Any
 from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.trainer_callback import CallbackHandler
 
-from hf_decentral.checkpoint.folder import Gather
+from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import MismatchError, PeerLost
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 

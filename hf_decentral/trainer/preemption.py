@@ -9,22 +9,23 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from transformers import Trainer
 from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
+from hf_decentral.checkpoint.directory import (
+    TRAINER_PREFIX,
+    CheckpointDir,
+)
 from hf_decentral.checkpoint.folder import JIT_MARKER, read_manifest
 from hf_decentral.checkpoint.preemption import Preemption
 from hf_decentral.checkpoint.replicas import mean_is_remote
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.consensus import StepTimer
+from hf_decentral.trainer.upstream import TrainerMixin
 
 logger = logging.getLogger(__name__)
-if TYPE_CHECKING:
-    _Base = Trainer
-else:
-    _Base = object
 _NEED_MEAN = ("should_evaluate", "should_save")
 
 
@@ -42,7 +43,7 @@ def leaving_out_model(trainer: Trainer) -> Iterator[None]:
         own.update(before)
 
 
-class Preemptible(_Base):
+class Preemptible(TrainerMixin):
     """A Trainer mixin. Not a callback: a callback's stop ends ``train()`` as if the run were finished.
 
     Under gossip an evaluation or checkpoint that is due at the last step would send the whole model. It is
@@ -147,7 +148,7 @@ class Preemptible(_Base):
         return self._checkpoint_folder(trial)
 
     def _checkpoint_folder(self, trial: Any) -> Path:
-        return Path(self._get_output_dir(trial)) / f"checkpoint-{self.state.global_step}"
+        return CheckpointDir(self._get_output_dir(trial), TRAINER_PREFIX).get_path(self.state.global_step)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         super()._save_checkpoint(model, trial)

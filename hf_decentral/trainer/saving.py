@@ -32,19 +32,19 @@ from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint import state as checkpoint
+from hf_decentral.checkpoint.directory import (
+    TRAINER_PREFIX,
+    CheckpointDir,
+)
 from hf_decentral.checkpoint.folder import (
     JIT_MARKER,
     WORKER,
     Saving,
     Unfit,
-    delete_oldest,
     has_manifest,
-    is_complete,
     lacks_mean,
-    last_common,
     needs_manifest,
     not_loaded,
-    numbered,
     other_run,
     read_manifest,
     run_on_all_ranks,
@@ -54,6 +54,8 @@ from hf_decentral.errors import CheckpointError, SettingsError, format_by_worker
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 logger = logging.getLogger(__name__)
+# Values of resume_from_checkpoint that ask for the latest checkpoint; scripts pass the flag's text.
+RESUME_LATEST = (True, "True", "true", "auto")
 _FROZEN = "frozen_weights.pt"
 
 
@@ -186,31 +188,24 @@ def whole_weights(folder: Path) -> State:
 
 def checkpoints(output: Path) -> dict[int, Path]:
     """A Trainer's checkpoint folders by step, the earliest first; complete or not."""
-    return numbered(output, "checkpoint-")
-
-
-def complete(*outputs: Path) -> dict[int, Path]:
-    """Return the complete checkpoints by step; of equal steps, that of the last folder."""
-    return {k: path for output in outputs for k, path in checkpoints(output).items() if is_complete(path)}
+    return CheckpointDir(output, TRAINER_PREFIX).list_all()
 
 
 def rotate(output: str, limit: int | None, best: str | None) -> None:
     """Delete the oldest checkpoints, as the Trainer does, but never the last one with finite weights."""
     if limit is not None and limit > 0:
         folders = [Path(path) for path in sort_checkpoints(output, use_mtime=True)]
-        delete_oldest(folders, limit, None if best is None else Path(best))
+        CheckpointDir(output, TRAINER_PREFIX).rotate(limit, None if best is None else Path(best), folders)
 
 
-def choose(plugin: DecentralizedPlugin, output: str, wanted: str | bool) -> str:
+def choose(plugin: DecentralizedPlugin, folder: Path) -> None:
     """The checkpoint to resume from, seen to be whole on every worker. Collective.
 
     It may be transformers' own, without workers' states. True is the last complete one in ``output``.
 
     Raises:
         CheckpointError: on every worker, where one cannot read its part.
-        SettingsError: True, and there is no complete checkpoint.
     """
-    folder = _last(plugin, Path(output)) if wanted is True else Path(str(wanted)).expanduser()
 
     def look() -> None:
         if not folder.is_dir():
@@ -223,26 +218,25 @@ def choose(plugin: DecentralizedPlugin, output: str, wanted: str | bool) -> str:
             raise Unfit(f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one")
 
     run_on_all_ranks(plugin.handler.gather, look, not_loaded(folder))
-    return str(folder)
 
 
 def resolve(plugin: DecentralizedPlugin, output: str, wanted: Any, stock: bool) -> str | None:
     """Return the folder that ``resume_from_checkpoint`` means; None starts a new run. Collective."""
-    auto = wanted == "auto" and not Path(wanted).is_dir()
-    if auto or wanted in (True, "True", "true"):  # scripts pass the flag's text
+    auto = wanted == "auto"
+    if wanted in RESUME_LATEST and not (auto and Path(wanted).is_dir()):
         wanted = _can_resume(plugin, Path(output)) or not auto
     _check_all_resume(plugin.handler.gather(bool(wanted)))
     if not wanted:
         return None
-    wanted = _last(plugin, Path(output)) if wanted is True else Path(wanted).expanduser()
-    if any(plugin.handler.gather(lacks_mean(wanted))):
-        choose(plugin, output, str(wanted))
-        checkpoint.check_one_save(plugin, wanted, read_manifest(wanted).get("token"))
-        return str(wanted)
-    if not stock or any(plugin.handler.gather((wanted / JIT_MARKER).exists())):
-        return choose(plugin, output, str(wanted))
-    _check_same_step(plugin, wanted)
-    return str(wanted)
+    folder = _last(plugin, Path(output)) if wanted is True else Path(wanted).expanduser()
+    if any(plugin.handler.gather(lacks_mean(folder))):
+        choose(plugin, folder)
+        checkpoint.check_one_save(plugin, folder, read_manifest(folder).get("token"))
+    elif not stock or any(plugin.handler.gather((folder / JIT_MARKER).exists())):
+        choose(plugin, folder)
+    else:
+        _check_same_step(plugin, folder)
+    return str(folder)
 
 
 def _check_all_resume(resumes: Sequence[bool]) -> None:
@@ -271,9 +265,9 @@ def _check_same_step(plugin: DecentralizedPlugin, folder: Path) -> None:
 
 def _can_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
     """Return whether any worker has a checkpoint; refuse if the newest is a lighthouse run's. Collective."""
-    found = complete(*sorted(output.glob("slot-*")), output)
-    step = max(found, default=0)
-    own = (step, found[step].parent == output, str(found[step])) if found else (0, True, "")
+    directory = CheckpointDir(output, TRAINER_PREFIX)
+    latest = directory.find_latest(*directory.list_slots())
+    own = (directory.parse_number(latest), latest.parent == output, str(latest)) if latest else (0, True, "")
     _, ordinary, newest = max(map(tuple, plugin.handler.gather(own)))
     if not ordinary:
         raise CheckpointError(
@@ -285,8 +279,9 @@ def _can_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
 
 
 def _last(plugin: DecentralizedPlugin, output: Path) -> Path:
-    folders = list(checkpoints(output).values())
-    chosen = last_common(folders, plugin.handler.gather)
+    directory = CheckpointDir(output, TRAINER_PREFIX)
+    folders = list(directory.list_all().values())
+    chosen = directory.find_latest_on_all_ranks(plugin.handler.gather)
     if chosen is None:
         raise SettingsError(
             f"No valid checkpoint found in output directory ({output}) for resume_from_checkpoint=True",

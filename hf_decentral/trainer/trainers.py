@@ -18,7 +18,8 @@ from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint import replicas, snapshot
-from hf_decentral.checkpoint.folder import Gather, Saving, lacks_mean
+from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.checkpoint.folder import Saving, lacks_mean
 from hf_decentral.checkpoint.state import build_manifest
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.log import warn_once

@@ -5,10 +5,18 @@ Most are private. If one were renamed, its override would never run, and nothing
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import transformers
 from transformers import Trainer
 
 from hf_decentral.errors import LaunchError
+
+# The base of our mixins. Type checkers see a Trainer; at run time the concrete class chooses which one.
+if TYPE_CHECKING:
+    TrainerMixin = Trainer
+else:
+    TrainerMixin = object
 
 OVERRIDDEN = (
     *("create_accelerator_and_postprocess", "get_optimizer_cls_and_kwargs", "create_optimizer"),

@@ -1,0 +1,107 @@
+"""Find, choose and delete the numbered checkpoints of a run.
+
+output_dir/checkpoint-500               the Trainer
+output_dir/checkpoints/checkpoint_3     Accelerate, with automatic checkpoint naming
+output_dir/checkpoints/step_00000500    ``RunFolder``
+output_dir/slot-K/...                   with a lighthouse: the same layouts, once for the host in slot K
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.checkpoint.folder import REPLICAS, is_complete, read_manifest
+
+TRAINER_PREFIX = "checkpoint-"
+ACCELERATE_PREFIX = "checkpoints/checkpoint_"
+RUN_FOLDER_PREFIX = "checkpoints/step_"
+_SLOT_PREFIX = "slot-"
+
+
+class CheckpointDir:
+    """The checkpoints ``root/<prefix><number>`` on this process's disk.
+
+    Args:
+        root: the run's output directory, which need not exist.
+        prefix: the path from ``root`` up to the number.
+
+    Attributes:
+        folder: the directory that directly contains the checkpoints.
+    """
+
+    def __init__(self, root: str | Path, prefix: str) -> None:
+        self.root, self._prefix = Path(root), prefix
+        self.folder, self._stem = (self.root / prefix).parent, Path(prefix).name
+
+    def get_path(self, number: int, digits: int = 1) -> Path:
+        """Return the path of a checkpoint, with its number padded to ``digits``."""
+        return self.folder / f"{self._stem}{number:0{digits}d}"
+
+    def parse_number(self, path: Path) -> int | None:
+        """Return the number in a checkpoint's name, or None for any other name."""
+        digits = path.name.removeprefix(self._stem)
+        return int(digits) if digits != path.name and digits.isdecimal() else None
+
+    def list_all(self) -> dict[int, Path]:
+        """Return all checkpoints by number, oldest first, including incomplete ones."""
+        numbers = {path: self.parse_number(path) for path in self.folder.glob(f"{self._stem}*")}
+        return dict(sorted((n, path) for path, n in numbers.items() if n is not None and path.is_dir()))
+
+    def list_complete(self) -> dict[int, Path]:
+        """Return the complete checkpoints by number, oldest first."""
+        return {number: path for number, path in self.list_all().items() if is_complete(path)}
+
+    def find_latest(self, *others: CheckpointDir) -> Path | None:
+        """Return the latest complete checkpoint here or in ``others``; this directory wins a tie."""
+        found = {n: path for each in (*others, self) for n, path in each.list_complete().items()}
+        return found[max(found)] if found else None
+
+    def find_latest_on_all_ranks(
+        self, gather: Gather, is_usable: Callable[[Path], bool] = is_complete
+    ) -> Path | None:
+        """Return the latest checkpoint that every rank has, complete and from the same save. Collective.
+
+        Hosts without a shared disk may have stopped at different ones.
+        """
+        usable = filter(is_usable, self.list_all().values())
+        own = {(path.name, read_manifest(path).get("token")): path for path in usable}
+        common = set.intersection(*map(set, gather(list(own))))
+        return next((path for key, path in reversed(own.items()) if key in common), None)
+
+    def get_slot(self, slot: int | None) -> CheckpointDir:
+        """Return the directory of one host of a lighthouse run. Each has its own, since each saves alone."""
+        return CheckpointDir(self.root / f"{_SLOT_PREFIX}{slot}", self._prefix)
+
+    def list_slots(self) -> list[CheckpointDir]:
+        """Return the directories that the hosts of a lighthouse run have created."""
+        return [CheckpointDir(path, self._prefix) for path in sorted(self.root.glob(f"{_SLOT_PREFIX}*"))]
+
+    def rotate(
+        self, limit: int | None, best: Path | None = None, candidates: Sequence[Path] | None = None
+    ) -> None:
+        """Delete the oldest checkpoints until ``limit`` remain; None keeps all.
+
+        These are kept even beyond the limit: the latest, the latest with finite weights, the latest finite
+        one that holds the mean, and ``best``.
+
+        Args:
+            candidates: the checkpoints to consider, oldest first. Default: all, by number.
+        """
+        if limit is None:
+            return
+        paths = list(self.list_all().values() if candidates is None else candidates)
+        manifests = {path: read_manifest(path) for path in paths}
+        finite = [path for path, manifest in manifests.items() if manifest and manifest.get("finite", True)]
+        with_mean = [path for path in finite if REPLICAS not in manifests[path]]
+        protected = {*paths[-1:], *finite[-1:], *with_mean[-1:], best}
+        for path in [path for path in paths if path not in protected][: max(0, len(paths) - limit)]:
+            shutil.rmtree(path, ignore_errors=True)
+
+    def make_room(self, limit: int) -> None:
+        """Delete the oldest checkpoints so that one more fits into ``limit``, as stock Accelerate does."""
+        paths = list(self.list_all().values())
+        for path in paths[: max(0, len(paths) + 1 - limit)]:
+            shutil.rmtree(path)
