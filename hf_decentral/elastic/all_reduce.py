@@ -92,18 +92,14 @@ class ElasticAllReduce(ElasticHandler):
     def average_token_count(self, count: float) -> float:
         """Return the mean over the live hosts of the tokens in this step. Collective.
 
-        It is not committed, which saves a round trip: after a failure a host uses its own count.
+        It is committed, so that hosts which notice a fault before or during it make the same calls next.
         """
 
-        def gather() -> float:
+        def attempt() -> float:
             own = torch.tensor(count, dtype=torch.float64, device="cpu")
-            try:
-                return float(self._membership.wait([self._membership.group.gather(own)])[0].mean())
-            except GroupBroken as error:
-                self._membership.regroup(str(error))
-                return count
+            return float(self._membership.wait([self._membership.group.gather(own)])[0].mean())
 
-        return self._run_on_first_process(gather)
+        return self._run_on_first_process(lambda: self._membership.collective(attempt))
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Keep the loss, whose mean over all hosts is sent with the gradients."""

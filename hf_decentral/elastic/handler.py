@@ -72,6 +72,8 @@ class ElasticHandler(SyncHandler):
     ) -> Iterator[int]:
         """Join the run, and yield the steps that remain of it."""
         for step in range(self.join(start, objects, {"the number of steps": total, **same}), total):
+            if step == total - 1:
+                self.request_replica_check()
             self.begin_step(step)
             yield step
         self.finish()

@@ -61,6 +61,7 @@ class RunReport:
     ) -> None:
         self._handler, self._tally = weakref.ref(handler), handler.tally
         self._settings, self._log, self._is_ddp = settings, log, handler.is_stock
+        self._replicas_differ = handler.replicas_differ
         self._pid, self._rank, self._round = os.getpid(), 0, 0
         self._units: list[int] = []  # of each process: its host, or its worker if there is one host
         self._unit = "host"
@@ -166,6 +167,7 @@ class RunReport:
             self._store.set(f"{self._round}/{self._rank}", json.dumps(asdict(own)))
             return None
         everybody = {0: own} | self._read_others()
+        self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})
         missing = sorted({unit for rank, unit in enumerate(self._units) if rank not in everybody})
         by_unit: dict[int, list[Totals]] = {}
         for rank, totals in everybody.items():
@@ -178,6 +180,16 @@ class RunReport:
             return run
         note = f"; no figures came from {', '.join(self._names[unit] for unit in missing)}"
         return replace(run, note=note, is_complete=False)
+
+    def _warn_of_skipped_steps(self, steps: dict[int, int]) -> None:
+        """Catch a skip after the last replica check. Unlike that check, this needs no collective."""
+        others = {rank: count for rank, count in steps.items() if count != steps[0]}
+        if others and not self._replicas_differ:
+            logger.warning(
+                "Process 0 took %d optimizer steps, but %s. Outside join_uneven_inputs, their weights then "
+                "differ. Let all workers skip a step together.",
+                *(steps[0], ", ".join(f"process {rank} took {count}" for rank, count in others.items())),
+            )
 
     def _read_others(self) -> dict[int, Totals]:
         keys = {rank: f"{self._round}/{rank}" for rank in range(1, len(self._units))}

@@ -116,6 +116,26 @@ def test_a_loop_takes_each_step_once_through_refusals_a_half_finished_exchange_a
     torch.testing.assert_close(first, weights(model))
 
 
+def _count_tokens(rank, store):
+    plugin, model, optimizer, loader = prepared(Model(0), "allreduce")
+    counts = []
+    for step, batches in plugin.batches(loader, 2):
+        counts.append(plugin.elastic.average_token_count(10.0 * rank))
+        take_step(plugin, model, optimizer, batches)
+        store.set(f"{rank} took {step}", "")
+        if rank == 2:
+            store.wait(["0 took 0", "1 took 0"])
+            os.kill(os.getpid(), signal.SIGKILL)
+        # Slot 0 notices the fault while it counts, and slot 1 when it begins its step.
+        while (rank, step) == (1, 0) and not plugin.elastic._membership._has_member_left():
+            time.sleep(0.05)
+    return counts, plugin.report.finish()["sync_reconnections"]
+
+
+def test_hosts_that_notice_a_fault_at_different_points_count_the_same_tokens():
+    assert hosts.run(3, _count_tokens) == [([10, 5], 0), ([10, 5], 0), None]
+
+
 def _gossip(rank, store):
     plugin, model, optimizer, loader = prepared(Model(0), "lazy(ring)", lr=0.0, averaging="bf16")
     history = []

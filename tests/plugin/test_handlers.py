@@ -195,6 +195,18 @@ def drift_is_repaired_and_named(rank, how):
         assert "[1]" in warning and "1.bias" in warning
 
 
+def a_late_skipped_step_is_reported(rank, how):
+    if how["topology"] != "allreduce":  # gossip cannot skip a step
+        return
+    loop, log = Loop(how), BufferingHandler(100)
+    logging.getLogger("hf_decentral.plugin.report").addHandler(log)
+    loop.train(range(2))
+    loop.optimizers = loop.optimizers[rank:]
+    loop.train([2])
+    loop.plugin.report.finish()
+    assert any("process 1 took 3" in record.getMessage() for record in log.buffer) == (rank == 0)
+
+
 def the_mean_model_has_the_mean_buffers(rank, how):
     loop = Loop(how)
     loop.accelerator.free_memory()
@@ -347,6 +359,7 @@ CONTRACT = [
     optimizers_at_different_rates,
     drift_is_reported_at_a_checkpoint,
     drift_is_repaired_and_named,
+    a_late_skipped_step_is_reported,
     the_mean_model_has_the_mean_buffers,
     a_scripts_own_objects_are_gathered,
     pickling,
