@@ -1,6 +1,6 @@
-"""What is chosen by name: tables of names, and the small language in which a name takes arguments.
+"""Tables of things that are chosen by name, and the parser of names with arguments, such as ``top_k(0.01)``.
 
-Rows are imported when they are made, so that names can be listed and checked at once.
+A row's code is imported only when the row is built, so listing and checking names is fast.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ R = TypeVar("R")
 
 
 class Table(dict[str, R]):
-    """Rows by name. An unknown name raises a SettingsError that offers the nearest one.
+    """A dict of rows by name. An unknown name raises a SettingsError that suggests the nearest one.
 
     Args:
-        kind: what the names stand for, in messages: ``"topology"``.
+        kind: what error messages call a row, such as ``"topology"``.
         rows: the rows.
     """
 
@@ -32,26 +32,26 @@ class Table(dict[str, R]):
         raise unknown_name(self._kind, name, self)
 
     def names(self) -> list[str]:
-        """All names, in the order of the alphabet."""
+        """Return all names in alphabetical order."""
         return sorted(self)
 
 
-def imported(home: str) -> Any:
-    """What :attr:`Row.home` names."""
+def import_object(home: str) -> Any:
+    """Import and return the object at a dotted path; a leading dot means ``hf_decentral``."""
     module, _, name = home.rpartition(".")
     return getattr(import_module(module, "hf_decentral"), name)
 
 
 @dataclass(frozen=True)
 class Row:
-    """One row of a table.
+    """One row of a :class:`Table`.
 
     Attributes:
-        home: the function or class that makes it; or its name, which is imported when it is needed:
-            ``".averaging.d2.d2"`` of this package, or ``"torch.optim.Adam"``.
-        summary: what it is, in a few words.
-        defaults: what may stand in parentheses behind the name, and what it is if left out. Where a default
-            is a whole number, only whole numbers are taken.
+        home: the function or class that builds it, or its dotted path, which is imported on first use:
+            ``".averaging.d2.d2"`` in this package, or ``"torch.optim.Adam"``.
+        summary: a short description.
+        defaults: the default of each argument that may follow the name in parentheses. Where a default is an
+            integer, only integers are accepted.
     """
 
     home: Callable[..., Any] | str
@@ -60,37 +60,37 @@ class Row:
 
     @property
     def make(self) -> Callable[..., Any]:
-        """Called with the arguments in parentheses."""
-        return imported(self.home) if isinstance(self.home, str) else self.home
+        """The function or class that builds this row's object from the arguments in parentheses."""
+        return import_object(self.home) if isinstance(self.home, str) else self.home
 
 
 class Call(NamedTuple):
-    """A name, and what stands in parentheses behind it: calls and constants; None without parentheses."""
+    """A parsed name with its arguments, which are calls or constants; None if it has no parentheses."""
 
     name: str
     arguments: tuple[Any, ...] | None = None
 
 
 def parse(text: str) -> Call:
-    """Read an expression such as ``"choco(top_k(0.01), 0.5)"``.
+    """Parse an expression such as ``"choco(top_k(0.01), 0.5)"``.
 
     Raises:
-        ValueError: the text is something else.
+        ValueError: the text is not a name with optional arguments.
     """
     try:
-        call = _read(ast.parse(text.strip(), mode="eval").body)
+        call = _parse_node(ast.parse(text.strip(), mode="eval").body)
     except SyntaxError as error:
         raise ValueError(str(error)) from error
     if not isinstance(call, Call):
-        raise ValueError(f"{text!r} is no name")
+        raise ValueError(f"{text!r} is not a name")
     return call
 
 
-def _read(node: ast.expr) -> Any:
+def _parse_node(node: ast.expr) -> Any:
     if isinstance(node, ast.Name):
         return Call(node.id)
     if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and not node.keywords:
-        return Call(node.func.id, tuple(map(_read, node.args)))
+        return Call(node.func.id, tuple(map(_parse_node, node.args)))
     return ast.literal_eval(node)
 
 

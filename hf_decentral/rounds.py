@@ -1,7 +1,7 @@
-"""One exchange as a value: who hears whom, with which weight.
+"""One round of gossip as a value: which workers each worker receives from, and with which weights.
 
-A :class:`Round` knows nothing of processes. Row ``i`` of its matrix holds the weights with which worker
-``i`` sums what it receives, its own parameters included: ``x_i <- sum_j w_ij x_j``.
+A :class:`Round` knows nothing of processes. Row ``i`` of its mixing matrix holds the weights with which
+worker ``i`` sums what it receives, its own parameters included: ``x_i <- sum_j w_ij x_j``.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Row = tuple[tuple[int, float], ...]
-_NOTHING = 1e-15  # below this a weight is what rounding left over
+_NEGLIGIBLE = 1e-15  # a smaller weight is rounding error
 
 
 class Order(Enum):
-    """Where the average of a round stands relative to the local step."""
+    """The order of a round's averaging and the local optimizer step."""
 
-    AWC = "awc"  # adapt while combine: the exchange travels behind the forward and backward
+    AWC = "awc"  # adapt while combine: the exchange overlaps with forward and backward
     ATC = "atc"  # adapt then combine: x <- M (x + u)
     CTA = "cta"  # combine then adapt: y = M x, gradient at y
 
     @property
     def least_delay(self) -> int:
-        """Local steps that an exchange travels at least."""
+        """The minimum number of local steps for which an exchange is in flight."""
         return 1 if self is Order.AWC else 0
 
 
 @dataclass(frozen=True)
 class Round:
-    """Weights of one exchange among ``W`` workers.
+    """The mixing weights of one exchange among ``W`` workers.
 
     Attributes:
         rows: for each receiving worker its ``(sender, weight)`` pairs, senders ascending, own weight
@@ -47,12 +47,12 @@ class Round:
 
     @staticmethod
     def identity(workers: int) -> Round:
-        """Nobody talks: every worker keeps its own parameters."""
+        """Return the idle round, in which every worker keeps its own parameters."""
         return Round(tuple(((i, 1.0),) for i in range(workers)))
 
     @staticmethod
     def average(groups: Iterable[Sequence[int]], workers: int) -> Round:
-        """Each group takes its exact mean; workers in no group keep their own parameters."""
+        """Return the round in which each group takes its exact mean; other workers keep their parameters."""
         rows: list[Row] = [((i, 1.0),) for i in range(workers)]
         for group in groups:
             row = tuple((j, 1.0 / len(group)) for j in sorted(group))
@@ -62,7 +62,7 @@ class Round:
 
     @staticmethod
     def from_matrix(weights: Tensor) -> Round:
-        """The round of a ``[W, W]`` matrix; where an entry is exactly zero, nobody is heard."""
+        """Return the round of a ``[W, W]`` mixing matrix; entries that are exactly zero are no edges."""
         return Round(
             tuple(tuple((j, float(w)) for j, w in enumerate(row) if w != 0.0) for row in weights.tolist())
         )
@@ -74,17 +74,17 @@ class Round:
 
     @cached_property
     def key(self) -> str:
-        """A short name for these weights, the same in every process and on every day."""
+        """A short hash of the weights, which is the same in every process and run."""
         return hashlib.blake2b(repr(self.rows).encode(), digest_size=6).hexdigest()
 
     @cached_property
     def idle(self) -> bool:
-        """True when no number would travel."""
+        """Whether no worker sends anything in this round."""
         return all(len(row) == 1 and row[0][0] == i for i, row in enumerate(self.rows))
 
     @cached_property
     def groups(self) -> tuple[tuple[int, ...], ...] | None:
-        """The groups of two and more workers whose mean this round takes; None: it takes other averages."""
+        """The groups of two or more workers that take their mean; None if the round has other weights."""
         members: dict[Row, list[int]] = {}
         for i, row in enumerate(self.rows):
             members.setdefault(row, []).append(i)
@@ -98,7 +98,7 @@ class Round:
 
     @cached_property
     def mutual(self) -> bool:
-        """True where any two workers hear each other with the same weight."""
+        """Whether the weights are symmetric: ``w_ij = w_ji`` for all workers."""
         weights = [dict(row) for row in self.rows]
         return all(
             abs(weights[j].get(i, 0.0) - weight) <= 1e-12
@@ -108,10 +108,10 @@ class Round:
 
     @cached_property
     def matchings(self) -> tuple[tuple[tuple[int, int], ...], ...]:
-        """The pairs ``(i, j)``, ``i < j``, of workers that talk, in sets in which nobody is twice.
+        """The round's edges ``(i, j)``, ``i < j``, split into matchings: sets of disjoint pairs.
 
-        Each pair goes to the first set that has room for it, so that there are fewer sets than twice the
-        neighbours of the worker that has most of them (greedy colouring of edges).
+        Greedy edge colouring: each pair joins the first matching that has neither of its workers. That gives
+        fewer matchings than twice the largest degree.
         """
         matchings: list[list[tuple[int, int]]] = []
         busy: list[set[int]] = []
@@ -128,7 +128,7 @@ class Round:
 
     @cached_property
     def swaps(self) -> tuple[Round, ...]:
-        """A round for each of :attr:`matchings`, in which a worker hears its partner alone."""
+        """One round for each of :attr:`matchings`, in which a worker receives only its partner's values."""
         rounds = []
         for pairs in self.matchings:
             rows: list[Row] = [((i, 1.0),) for i in range(self.workers)]
@@ -138,24 +138,24 @@ class Round:
         return tuple(rounds)
 
     def senders(self, worker: int) -> tuple[int, ...]:
-        """Whom ``worker`` hears, itself excepted, ascending."""
+        """Return the other workers that ``worker`` receives from, in ascending order."""
         return tuple(j for j, _ in self.rows[worker] if j != worker)
 
     @cached_property
     def _receivers(self) -> tuple[tuple[int, ...], ...]:
-        heard_by: list[list[int]] = [[] for _ in self.rows]
+        receivers: list[list[int]] = [[] for _ in self.rows]
         for i, row in enumerate(self.rows):
             for j, _ in row:
                 if i != j:
-                    heard_by[j].append(i)
-        return tuple(map(tuple, heard_by))
+                    receivers[j].append(i)
+        return tuple(map(tuple, receivers))
 
     def receivers(self, worker: int) -> tuple[int, ...]:
-        """Who hears ``worker``, itself excepted, ascending."""
+        """Return the other workers that ``worker`` sends to, in ascending order."""
         return self._receivers[worker]
 
     def matrix(self, dtype: torch.dtype | None = None) -> Tensor:
-        """The dense ``[W, W]`` weights, by default in float64; row ``i`` is what worker ``i`` receives."""
+        """Return the dense ``[W, W]`` mixing matrix, by default in float64; row ``i`` is worker ``i``'s."""
         import torch
 
         dense = torch.zeros(self.workers, self.workers, dtype=dtype or torch.float64)
@@ -165,43 +165,43 @@ class Round:
         return dense
 
     def without(self, dead: Iterable[int]) -> Round:
-        """The same round when some workers no longer take part, doubly stochastic if it was before.
+        """Return this round without the ``dead`` workers; a doubly stochastic round stays so.
 
-        Where groups take their mean, those who are left of a group take theirs. Elsewhere a worker has lost
-        the weights with which it heard the dead, and those with which they heard it. It takes back for itself
-        what it lost of both: in a symmetric round that is all, and the mean of the living is kept, which
-        scaling the rest of a row up would not do. In a directed one somebody heard a dead worker who itself
-        heard somebody else; those two close the gap.
+        If the round consists of group means, the survivors of each group take their mean. Otherwise a
+        survivor loses weight from its row (what it received from the dead) and from its column (what it sent
+        to them), and adds the smaller of the two to its own weight. In a symmetric round that restores
+        everything and keeps the survivors' mean, which rescaling the rows would not. In a directed round, the
+        remainder connects the senders of dead workers to their receivers.
         """
         gone = frozenset(dead)
         if self.groups is not None:
             return Round.average(([i for i in group if i not in gone] for group in self.groups), self.workers)
         rows = [{j: w for j, w in row if j not in gone} for row in self.rows]
-        needs = [0.0] * self.workers  # what is missing from the sum of a row
-        gives = [0.0] * self.workers  # what is missing from the sum of a column
+        row_deficit = [0.0] * self.workers  # what is missing from the sum of a row
+        column_deficit = [0.0] * self.workers  # what is missing from the sum of a column
         for i, row in enumerate(self.rows):
             for j, weight in row:
                 if j in gone and i not in gone:
-                    needs[i] += weight
+                    row_deficit[i] += weight
                 elif i in gone and j not in gone:
-                    gives[j] += weight
-        for i, need in enumerate(needs):
-            own = min(need, gives[i])
+                    column_deficit[j] += weight
+        for i, need in enumerate(row_deficit):
+            own = min(need, column_deficit[i])
             if own > 0:
                 rows[i][i] = rows[i].get(i, 0.0) + own
-                needs[i] -= own
-                gives[i] -= own
-        givers = [j for j, left in enumerate(gives) if left > _NOTHING]
-        for i, need in enumerate(needs):
-            while need > _NOTHING and givers:
+                row_deficit[i] -= own
+                column_deficit[i] -= own
+        givers = [j for j, left in enumerate(column_deficit) if left > _NEGLIGIBLE]
+        for i, need in enumerate(row_deficit):
+            while need > _NEGLIGIBLE and givers:
                 j = givers[0]
-                moved = min(need, gives[j])
+                moved = min(need, column_deficit[j])
                 rows[i][j] = rows[i].get(j, 0.0) + moved
                 need -= moved
-                gives[j] -= moved
-                if gives[j] <= _NOTHING:
+                column_deficit[j] -= moved
+                if column_deficit[j] <= _NEGLIGIBLE:
                     givers.pop(0)
-        mended: list[Row] = [tuple(sorted(row.items())) for row in rows]
+        repaired: list[Row] = [tuple(sorted(row.items())) for row in rows]
         for i in gone:
-            mended[i] = ((i, 1.0),)
-        return Round(tuple(mended))
+            repaired[i] = ((i, 1.0),)
+        return Round(tuple(repaired))

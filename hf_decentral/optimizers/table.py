@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import DecentralizedError, ParameterError, SettingsError, out_of_range, unknown_name
 from hf_decentral.names import Row as AnyRow
-from hf_decentral.names import Table, imported
+from hf_decentral.names import Table, import_object
 
 if TYPE_CHECKING:
     from torch import nn
@@ -32,7 +32,7 @@ class Row(AnyRow):
     @property
     def from_model(self) -> Callable[..., Optimizer] | None:
         """Makes it from a whole model, where that takes more than decay groups."""
-        return imported(self.model_home) if self.model_home else None
+        return import_object(self.model_home) if self.model_home else None
 
 
 OPTIMIZERS = Table(

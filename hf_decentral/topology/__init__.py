@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from hf_decentral._later import later
 from hf_decentral.errors import TopologyError
-from hf_decentral.names import Row, Table, imported
+from hf_decentral.names import Row, Table, import_object
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.topology.combinators import above, every, lazy, rounds, then, without
@@ -83,7 +83,7 @@ TABLE = Table(
         "hypercube": Entry(
             ".topology.static.hypercube",
             "all log2 n neighbours of a hypercube at once; 2^r workers",
-            serves=lambda workers: imported(".topology.static.is_power_of_two")(workers),
+            serves=lambda workers: import_object(".topology.static.is_power_of_two")(workers),
         ),
         "one_peer_exponential": Entry(
             ".topology.exponential.one_peer_exponential", "one peer per round, at distances 1, 2, 4, ..."
@@ -115,7 +115,7 @@ TABLE = Table(
         "torus": Entry(
             ".topology.static.torus",
             "four neighbours on a grid, each with weight 1/5; a x b workers",
-            serves=lambda workers: imported(".topology.static.fills_torus")(workers),
+            serves=lambda workers: import_object(".topology.static.fills_torus")(workers),
         ),
         "u_equistatic": Entry(
             ".topology.equitopo.u_equistatic",
@@ -151,25 +151,24 @@ names = TABLE.names
 
 
 def build(name: str, workers: int, hosts: Hosts = None, seed: int = 0) -> Topology:
-    """The topology of that name.
+    """Build a topology from its name or from an expression.
 
     Args:
-        name: a name of the table, with numbers behind it where it takes some: ``"base_graph(2)"``,
-            ``"random_matching(7)"``; or combinators around some: ``"every(8, ring)"`` averages in every
-            eighth step, ``"then(complete, 500, aer)"`` with everybody in the first 500 steps,
-            ``"above(0.5, ring)"`` only while the consensus distance is not below 0.5,
-            ``"lazy(ring)"`` with half of a worker's own parameters kept.
+        name: a name from the table, with arguments if it takes any: ``"base_graph(2)"``,
+            ``"random_matching(7)"``. Combinators may wrap it: ``"every(8, ring)"`` averages in every
+            eighth step, ``"then(complete, 500, aer)"`` over all workers in the first 500 steps,
+            ``"above(0.5, ring)"`` only while the consensus distance is at least 0.5, and
+            ``"lazy(ring)"`` keeps half of a worker's own parameters.
         workers: number of workers, 1 or more.
-        hosts: the number of each worker's host; None stands for one worker a host.
-        seed: of random topologies whose name does not give one.
+        hosts: the host index of each worker; None means one worker per host.
+        seed: for random topologies whose name gives no seed.
 
     Raises:
-        SettingsError: no topology has that name, or it does not take these numbers.
-        TopologyError: a wrong number of workers, hosts that do not fit them, or a topology for other numbers
-            of workers only.
+        SettingsError: the name is unknown, or the topology does not take these arguments.
+        TopologyError: the number of workers is invalid or unsupported, or ``hosts`` does not match it.
     """
     if "(" not in name:
-        TABLE[name]  # or an error with the nearest name
+        TABLE[name]  # an unknown name raises, and suggests the nearest one
     if not isinstance(workers, int) or workers < 1:
         raise TopologyError(
             f"{workers!r} workers were given",
@@ -178,19 +177,20 @@ def build(name: str, workers: int, hosts: Hosts = None, seed: int = 0) -> Topolo
         )
     if hosts is not None and (len(hosts) != workers or not all(isinstance(h, int) for h in hosts)):
         raise TopologyError(
-            f"hosts names {len(hosts)} workers: {hosts!r}",
+            f"hosts has {len(hosts)} entries: {hosts!r}",
             f"expected one host number for each of the {workers} workers",
             "give the host of each worker, such as [0, 0, 1, 1] for two hosts of two, or leave it out",
         )
 
-    def make(word: str, numbers: tuple[int, ...]) -> Topology:
-        row = TABLE[word]
-        if row.drawn and len(numbers) <= row.seed_at:
-            numbers = (*numbers, *row.defaults[len(numbers) : row.seed_at], seed)
-        numbers += row.defaults[len(numbers) :]
-        topology: Topology = row.make(workers, hosts, *numbers)
-        while numbers and numbers[-1] == row.defaults[len(numbers) - 1]:
-            numbers = numbers[:-1]  # one name for one topology: base_graph(1) is base_graph
-        return replace(topology, name=f"{word}({', '.join(map(str, numbers))})") if numbers else topology
+    def build_row(base_name: str, arguments: tuple[int, ...]) -> Topology:
+        row = TABLE[base_name]
+        if row.drawn and len(arguments) <= row.seed_at:
+            arguments = (*arguments, *row.defaults[len(arguments) : row.seed_at], seed)
+        arguments += row.defaults[len(arguments) :]
+        topology: Topology = row.make(workers, hosts, *arguments)
+        while arguments and arguments[-1] == row.defaults[len(arguments) - 1]:
+            arguments = arguments[:-1]  # one name for one topology: base_graph(1) is base_graph
+        listed = ", ".join(map(str, arguments))
+        return replace(topology, name=f"{base_name}({listed})") if arguments else topology
 
-    return evaluate(name, {word: len(row.defaults) for word, row in TABLE.items()}, make)
+    return evaluate(name, {base_name: len(row.defaults) for base_name, row in TABLE.items()}, build_row)

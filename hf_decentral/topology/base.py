@@ -1,4 +1,4 @@
-"""A topology is a function from the number of a step to the round of that step."""
+"""The Topology class, a function from a step number to that step's round, and helpers to build one."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Hosts = Sequence[int] | None
-"""The host of each worker as a plain number; None stands for one worker a host."""
+"""The host index of each worker; None means one worker per host."""
 
 Group = tuple[int, ...]
 
 
 def group_by_host(workers: int, hosts: Hosts) -> list[Group]:
-    """The workers of each host, hosts in the order of their first worker."""
+    """Return the workers of each host, with the hosts ordered by their first worker."""
     members: dict[int, list[int]] = {}
     for worker, host in enumerate(hosts if hosts is not None else range(workers)):
         members.setdefault(host, []).append(worker)
     return [tuple(group) for group in members.values()]
 
 
-def shifted(weights: Mapping[int, float], workers: int) -> Round:
-    """The round in which every worker ``i`` hears ``i + shift`` with the weight of that shift.
+def build_circulant(weights: Mapping[int, float], workers: int) -> Round:
+    """Return the round in which every worker ``i`` receives from ``i + shift`` with that shift's weight.
 
     Args:
-        weights: the weight of each shift, which all lead to different workers; shift 0 is the own weight.
+        weights: the weight of each shift, distinct modulo ``workers``; shift 0 is a worker's own weight.
     """
     return Round(
         tuple(
@@ -45,28 +45,28 @@ def shifted(weights: Mapping[int, float], workers: int) -> Round:
 
 @dataclass(frozen=True)
 class Topology:
-    """Who averages with whom, step by step. A pure value: no process is needed to make or draw one."""
+    """The schedule of who averages with whom in each step. Building one needs no process group."""
 
-    name: str  # the name under which it stands in the table
+    name: str  # its name in the table, with its arguments
     workers: int  # number of workers, `W`
-    period: int | None  # the rounds repeat after so many steps; None if they never do
+    period: int | None  # the rounds repeat after this many steps; None if they never do
     at: Callable[[int], Round] = field(repr=False, compare=False)  # the round of a step, from 0 on
-    # The topologies of which one that never repeats is made, for what must be opened beforehand.
+    # The two topologies that `then` joined, so that their process groups can be created in advance.
     phases: tuple[Topology, ...] = field(default=(), repr=False, compare=False)
     change: int = field(default=0, repr=False, compare=False)  # the step at which the second phase begins
-    # The host of each worker where averages over two hosts travel by shards (shards.py); None: every round
-    # travels as its weights say.
+    # The host of each worker if averages over two hosts are sent in shards (shards.py). With None, workers
+    # send whole parameters along the edges.
     hosts: tuple[int, ...] | None = None
-    least: float = 0.0  # a round takes place unless the consensus distance is below this; 0: always
+    least: float = 0.0  # rounds are skipped while the consensus distance is below this; 0 skips none
     push: bool = False  # the weights are for push-sum: columns sum to one, rows need not
 
     def __call__(self, step: int) -> Round:
-        """The round of a step."""
+        """Return the round of a step."""
         return self.at(step)
 
     @staticmethod
     def cycle(name: str, rounds: Sequence[Round], hosts: Hosts = None, push: bool = False) -> Topology:
-        """The topology that repeats the given rounds for ever; the rest as in the attributes."""
+        """Return the topology that repeats ``rounds`` forever; the other arguments become its attributes."""
         period = tuple(rounds)
         where = None if hosts is None else tuple(hosts)
 
@@ -76,7 +76,7 @@ class Topology:
         return Topology(name, period[0].workers, len(period), at, hosts=where, push=push)
 
     def repeated(self) -> tuple[Round, ...] | None:
-        """The rounds that come again and again, each once; None where ever new ones come."""
+        """Return the distinct rounds that recur, or None if new rounds keep being drawn."""
         if self.period is not None:
             return tuple(dict.fromkeys(self.rounds()))
         distinct: dict[Round, None] = {}
@@ -88,38 +88,40 @@ class Topology:
         return tuple(distinct) or None
 
     def active(self) -> list[Round]:
-        """The rounds, as far as they can be listed, in which anything travels."""
+        """Return the rounds that are not idle; of a redrawn topology, those among the first 64."""
         return [round for round in self.repeated() or self.rounds() if not round.idle]
 
     def rounds(self, count: int | None = None) -> tuple[Round, ...]:
-        """The first ``count`` rounds; by default one period, or 64 rounds where there is none."""
+        """Return the first ``count`` rounds; by default one period, or 64 if there is no period."""
         return tuple(self.at(step) for step in range(count or self.period or 64))
 
 
 def compose_rounds(matrices: Iterable[Tensor]) -> Tensor:
-    """The weights of several rounds, one after the other, as one matrix."""
+    """Return the mixing matrix of several rounds that are applied one after the other."""
     return reduce(lambda before, weights: weights @ before, matrices)
 
 
-def cannot_serve(name: str, workers: int, needs: str, serves: Callable[[int], bool]) -> TopologyError:
-    """A topology for those numbers of workers only that it ``serves``; the nearest ones are named."""
+def unsupported_workers_error(
+    name: str, workers: int, needs: str, serves: Callable[[int], bool]
+) -> TopologyError:
+    """Return the error for an unsupported number of workers, which names the nearest supported ones."""
     below = next((n for n in range(workers - 1, 1, -1) if serves(n)), None)
     above = next(n for n in count(workers + 1) if serves(n))
     nearest = str(above) if below is None else f"{below} and {above}"
     return TopologyError(
         f"topology {name!r} was asked for with {workers} workers",
         f"it needs {needs}; nearest: {nearest}",
-        "run that many, or take base_graph, random_matching or another that serves any number",
+        "run that many, or take base_graph, random_matching or another that supports any number",
     )
 
 
-def permutation(count: int, *seeds: object) -> list[int]:
-    """The numbers 0 to ``count - 1`` in an order that depends on the seeds alone, all orders alike likely.
+def draw_permutation(count: int, *seeds: object) -> list[int]:
+    """Return a uniformly random permutation of ``range(count)`` that depends only on the seeds.
 
-    Each number is given 64 bits of SHAKE-128 of the seeds, by which they are sorted. A generator of a library
-    would do as well until two hosts have two versions of it.
+    The indices are sorted by 64 bits each of the seeds' SHAKE-128. A library's generator could differ between
+    hosts that have different versions of it.
     """
-    import numpy as np  # here: looking up a name needs none
+    import numpy as np  # imported late, so that looking up a name stays fast
 
     bits = hashlib.shake_128(" ".join(map(str, seeds)).encode()).digest(8 * count)
     order: list[int] = np.argsort(np.frombuffer(bits, dtype="<u8"), kind="stable").tolist()

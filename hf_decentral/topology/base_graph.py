@@ -1,4 +1,4 @@
-"""Base-(k+1) graphs: the exact mean after few rounds with at most k peers each, for any number of workers."""
+"""Base-(k+1) graphs: the exact mean of any number of workers in few rounds, with at most k peers each."""
 
 from __future__ import annotations
 
@@ -10,62 +10,66 @@ from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round, Row
 from hf_decentral.topology.base import Group, Hosts, Topology
 
-Trade = tuple[int, int, float]
-"""Two nodes and the weight with which each takes the other's numbers."""
+WeightedEdge = tuple[int, int, float]
+"""Two nodes, and the weight that each gives to the other's values."""
 
 
 class _Step(NamedTuple):
-    """What happens at once: groups take their mean, and nodes in none of them trade."""
+    """One round: each group takes its mean, and pairs of the other nodes mix along weighted edges."""
 
     groups: tuple[Group, ...] = ()
-    trades: tuple[Trade, ...] = ()
+    edges: tuple[WeightedEdge, ...] = ()
 
 
-_NOTHING = _Step()
+_IDLE = _Step()
 
 
 def base_graph(workers: int, hosts: Hosts = None, k: int = 1) -> Topology:
-    """The Base-(k+1) graph (Takezawa et al. 2023, arXiv 2305.11420): at most ``k`` peers a round, exact after
-    a period.
+    """Return the Base-(k+1) graph (Takezawa et al. 2023, arXiv 2305.11420).
 
-    The hosts do not matter. A period has at most ``2 log(workers) / log(k + 1) + 2`` rounds.
+    A period ends in the exact mean, and has at most ``2 log(workers) / log(k + 1) + 2`` rounds. ``hosts`` is
+    ignored.
 
     Args:
-        k: most peers of a worker in a round; with ``k >= workers - 1`` it is the complete graph.
+        k: the most peers that a worker has in a round; ``k >= workers - 1`` gives the complete graph.
     """
     if k < 1:
-        raise out_of_range("k", k, "1 or more", "base_graph, which is base_graph(1), has one peer a round")
-    rounds = [_round(step, workers) for step in _steps(range(workers), k)]
+        raise out_of_range("k", k, "1 or more", "base_graph, which is base_graph(1), has one peer per round")
+    rounds = [_to_round(step, workers) for step in _plan_steps(range(workers), k)]
     return Topology.cycle("base_graph", rounds or [Round.identity(workers)])
 
 
-def trades_of(nodes: Sequence[int]) -> list[list[Trade]]:
-    """The disjoint trades of each round of the Base-2 graph, whose product is the mean over the nodes."""
-    return [[*((i, j, 0.5) for i, j in step.groups), *step.trades] for step in _steps(nodes, 1)]
+def list_base2_edges(nodes: Sequence[int]) -> list[list[WeightedEdge]]:
+    """Return the disjoint edges of each round of the Base-2 graph, whose period averages ``nodes``."""
+    return [[*((i, j, 0.5) for i, j in step.groups), *step.edges] for step in _plan_steps(nodes, 1)]
 
 
-def _steps(nodes: Sequence[int], k: int) -> list[_Step]:
-    """Where the number of nodes has a smooth part ``p`` and a rest ``q``, either all nodes at once, or ``p``
-    blocks of ``q`` nodes each for itself and then across the blocks: whatever is shorter."""
-    direct = _split(nodes, k)
-    rest = _rest(len(nodes), k)
+def _plan_steps(nodes: Sequence[int], k: int) -> list[_Step]:
+    """Return the rounds of the Base-(k+1) graph on ``nodes``, by the shorter of two constructions.
+
+    Write the node count as ``p q``, where ``p`` has all its prime factors up to ``k + 1``. Either all nodes
+    are averaged at once, or ``p`` blocks of ``q`` nodes are averaged first inside and then across the blocks.
+    """
+    direct = _plan_by_digits(nodes, k)
+    rest = _remove_small_factors(len(nodes), k)
     blocks = len(nodes) // rest
     if blocks == 1 or rest == 1:
         return direct
-    inside = [_split(nodes[b * rest : (b + 1) * rest], k) for b in range(blocks)]
-    across = [_hypercube(nodes[i::rest], k) for i in range(rest)]
-    return min(direct, _together(inside) + _together(across), key=len)
+    inside = [_plan_by_digits(nodes[b * rest : (b + 1) * rest], k) for b in range(blocks)]
+    across = [_plan_hypercube(nodes[i::rest], k) for i in range(rest)]
+    return min(direct, _merge_steps(inside) + _merge_steps(across), key=len)
 
 
-def _split(nodes: Sequence[int], k: int) -> list[_Step]:
-    """Any number of nodes, in sets of ``a (k + 1)^p``, the digits ``a`` those of their number, largest first.
+def _plan_by_digits(nodes: Sequence[int], k: int) -> list[_Step]:
+    """Return rounds that average any number of nodes (the paper's simple Base-(k+1) graph).
 
-    Each set takes its own mean. Then, one after the other, a set trades with all later ones so that its mean
-    becomes the mean of all: a later node with one node in each of the ``a`` parts of the set, which then
-    spread it within themselves while the later ones go on.
+    The nodes are split into sets of ``a (k + 1)^p``, one for each digit ``a`` of their count in base ``k +
+    1``, largest first. Each set takes its own mean. Then each set in turn mixes with all later ones so that
+    its mean becomes the global mean: a later node pairs with one node in each of the set's ``a`` parts. The
+    parts then average internally while the later sets continue.
     """
-    if _rest(len(nodes), k) == 1:
-        return _hypercube(nodes, k)
+    if _remove_small_factors(len(nodes), k) == 1:
+        return _plan_hypercube(nodes, k)
     sets: list[list[Sequence[int]]] = []  # each the list of its parts
     begin, size = 0, 1
     while size * (k + 1) <= len(nodes):
@@ -76,7 +80,7 @@ def _split(nodes: Sequence[int], k: int) -> list[_Step]:
         sets += [parts] if parts else []
         begin += digit * size
         size //= k + 1
-    own = [_hypercube([node for part in parts for node in part], k) for parts in sets]
+    own = [_plan_hypercube([node for part in parts for node in part], k) for parts in sets]
     tails: list[list[_Step]] = []
     later = len(nodes)
     for number, parts in enumerate(sets[:-1]):
@@ -84,14 +88,14 @@ def _split(nodes: Sequence[int], k: int) -> list[_Step]:
         later -= sum(map(len, parts))
         others = nodes[len(nodes) - later :]
         weight = (every - later) / (every * len(parts))
-        trades = tuple((i, j, weight) for part in parts for i, j in zip(others, part, strict=False))
-        spread = _together([_hypercube(part, k) for part in parts])
-        tails.append([_NOTHING] * number + [_Step(trades=trades), *spread])
-    return _together(own) + _together(tails)
+        edges = tuple((i, j, weight) for part in parts for i, j in zip(others, part, strict=False))
+        spread = _merge_steps([_plan_hypercube(part, k) for part in parts])
+        tails.append([_IDLE] * number + [_Step(edges=edges), *spread])
+    return _merge_steps(own) + _merge_steps(tails)
 
 
-def _hypercube(nodes: Sequence[int], k: int) -> list[_Step]:
-    """One round a factor of at most ``k + 1``: groups of so many nodes, at a stride that grows with them."""
+def _plan_hypercube(nodes: Sequence[int], k: int) -> list[_Step]:
+    """Return one round of group means for each factor (at most ``k + 1``) of the node count."""
     factors, left = [], len(nodes)
     for factor in range(min(k + 1, left), 1, -1):
         while left % factor == 0:
@@ -106,31 +110,31 @@ def _hypercube(nodes: Sequence[int], k: int) -> list[_Step]:
     return steps
 
 
-def _rest(number: int, k: int) -> int:
-    """What is left of a number without its prime factors up to ``k + 1``."""
+def _remove_small_factors(number: int, k: int) -> int:
+    """Return ``number`` with its prime factors up to ``k + 1`` divided out."""
     for factor in range(2, min(k + 1, number) + 1):
         while number % factor == 0:
             number //= factor
     return number
 
 
-def _together(parts: Sequence[list[_Step]]) -> list[_Step]:
-    """Disjoint sets of nodes go through their rounds at the same time."""
+def _merge_steps(parts: Sequence[list[_Step]]) -> list[_Step]:
+    """Merge the rounds of disjoint node sets, so that they run in parallel."""
     return [
         _Step(
             tuple(group for step in same for group in step.groups),
-            tuple(trade for step in same for trade in step.trades),
+            tuple(edge for step in same for edge in step.edges),
         )
-        for same in zip_longest(*parts, fillvalue=_NOTHING)
+        for same in zip_longest(*parts, fillvalue=_IDLE)
     ]
 
 
-def _round(step: _Step, workers: int) -> Round:
+def _to_round(step: _Step, workers: int) -> Round:
     rows: list[Row] = list(Round.average(step.groups, workers).rows)
-    heard: dict[int, dict[int, float]] = {}
-    for i, j, weight in step.trades:
-        heard.setdefault(i, {})[j] = weight
-        heard.setdefault(j, {})[i] = weight
-    for i, others in heard.items():
+    peers: dict[int, dict[int, float]] = {}
+    for i, j, weight in step.edges:
+        peers.setdefault(i, {})[j] = weight
+        peers.setdefault(j, {})[i] = weight
+    for i, others in peers.items():
         rows[i] = tuple(sorted({i: 1 - sum(others.values()), **others}.items()))
     return Round(tuple(rows))

@@ -1,4 +1,4 @@
-"""Topologies made of topologies: a schedule is a topology with idle rounds, not another concept."""
+"""Combinators, which build topologies from others. A schedule is just a topology with idle rounds."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from hf_decentral.errors import SettingsError, nobody_left, out_of_range
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology, compose_rounds
 
-_LONGEST = 1_000_000  # steps of a period, which are looked at one by one
+_MAX_PERIOD = 1_000_000  # steps in a period; checks iterate over all of them
 
 
 def every(steps: int, topology: Topology) -> Topology:
-    """One round of ``topology`` in every ``steps`` steps, the last of them, with idle rounds before it.
+    """Return a topology that takes one round of ``topology`` in the last of every ``steps`` steps.
 
     Raises:
-        SettingsError: ``steps`` is below 1 or beyond all use, or ``topology`` is one of :func:`above`.
+        SettingsError: ``steps`` is below 1 or too large, or ``topology`` came from :func:`above`.
     """
     if steps < 1:
         raise out_of_range("steps", steps, "1 or more", "1 is a round in every step")
-    _always(topology, "every")
-    if steps * (topology.period or 1) > _LONGEST:
-        most = _LONGEST // (topology.period or 1)
-        raise out_of_range("steps", steps, f"at most {most:,}", "averaging so rarely is training apart")
-    if topology.change:  # the same rounds, with phases that say when each of them is
+    _check_no_threshold(topology, "every")
+    if steps * (topology.period or 1) > _MAX_PERIOD:
+        most = _MAX_PERIOD // (topology.period or 1)
+        raise out_of_range("steps", steps, f"at most {most:,}", "give fewer steps between rounds")
+    if topology.change:  # rebuild through then(), so that the phases and the switch step stay right
         first, second = (every(steps, phase) for phase in topology.phases)
         whole = then(first, steps * topology.change, second)
         return replace(whole, name=f"every({steps}, {topology.name})")
@@ -43,7 +43,7 @@ def every(steps: int, topology: Topology) -> Topology:
 
 
 def subsample_rounds(steps: int, topology: Topology) -> Topology:
-    """One of so many rounds of ``topology``, as :func:`every`, but what comes later begins when it would."""
+    """Return ``every(steps, topology)``, but keep the step at which a second phase begins."""
     if topology.change:
         first, second = (subsample_rounds(steps, phase) for phase in topology.phases)
         return then(first, topology.change, second)
@@ -51,40 +51,41 @@ def subsample_rounds(steps: int, topology: Topology) -> Topology:
 
 
 def above(distance: float, topology: Topology) -> Topology:
-    """The rounds of ``topology``, in their order, in those steps in which the workers have drifted apart.
+    """Return a topology that skips rounds while the consensus distance is below ``distance``.
 
-    They are idle while the consensus distance is below ``distance`` (consensus control, arXiv 2102.04828).
-    All workers decide alike, on an estimate that is one step old: see :mod:`hf_decentral.engine.schedule`.
-    It stands outside of all other combinators.
+    This is consensus control (arXiv 2102.04828). The rounds of ``topology`` keep their order. All workers
+    decide alike, from an estimate that is one step old: see :mod:`hf_decentral.engine.schedule`. It must be
+    the outermost combinator.
 
     Raises:
-        SettingsError: ``distance`` is not a number of 0 or more, or ``topology`` has such a distance already.
+        SettingsError: ``distance`` is negative or not finite, or ``topology`` has a threshold already.
     """
     if not 0 <= distance < inf:
         raise out_of_range("distance", distance, "0 or more", "0 is a round in every step")
-    _always(topology, "above")
+    _check_no_threshold(topology, "above")
     return replace(topology, name=f"above({float(distance)!r}, {topology.name})", least=float(distance))
 
 
-def _always(topology: Topology, outside: str) -> None:
+def _check_no_threshold(topology: Topology, outside: str) -> None:
     if topology.least:
         raise SettingsError(
             f"{outside}() was put around {topology.name}",
-            "above() stands outside of all other combinators",
+            "above() must be the outermost combinator",
             f"write 'above(distance, {outside}(...))'",
         )
 
 
 def rounds(count: int, topology: Topology) -> Topology:
-    """``count`` rounds of ``topology`` in every step, composed into one: its weights are their product.
+    """Return a topology whose every step applies the product of ``count`` rounds of ``topology``.
 
-    It is one exchange, not ``count`` one after the other: a worker hears at once all whose numbers would have
-    reached it, and sends to as many, up to ``2^count - 1`` where rounds have one peer each. A product that is
-    a mean over groups is one collective, ``2 (q - 1) / q``. Making one multiplies ``[W, W]`` matrices.
+    That takes one exchange, not ``count``: a worker receives directly from all workers whose values would
+    have reached it, and sends to as many, up to ``2^count - 1`` if rounds have one peer each. A product that
+    is a mean over groups of ``q`` is one All-Reduce, which sends ``2 (q - 1) / q`` times the parameters.
+    Building a round multiplies ``[W, W]`` matrices.
     """
     if count < 1:
         raise out_of_range("rounds", count, "1 or more", "every(8, ring) is a round in every eighth step")
-    _always(topology, "rounds")
+    _check_no_threshold(topology, "rounds")
     period = None if topology.period is None else topology.period // gcd(topology.period, count)
 
     @lru_cache(maxsize=period or 8)
@@ -99,29 +100,29 @@ def rounds(count: int, topology: Topology) -> Topology:
         period,
         lambda step: compose(step if period is None else step % period),
         push=topology.push,
-        hosts=topology.hosts,  # no phases: products depend on where one that never repeats enters them
+        hosts=topology.hosts,  # no phases: a product may span the switch between them
     )
 
 
 def lazy(topology: Topology) -> Topology:
-    """Every worker keeps half of its own parameters: weights ``(I + M) / 2``, eigenvalues nearer to 1.
+    """Return ``topology`` with the weights ``(I + M) / 2``: every worker keeps half of its parameters.
 
-    Differences shrink more slowly, and what made them change their sign does so no more: methods that cannot
-    bear negative eigenvalues (``d2``) run on it, and adapt-while-combine bears larger steps. Workers exchange
-    with the same others as before, but an average of a group becomes messages between its pairs.
+    Differences shrink more slowly, but no longer change sign, since the eigenvalues move towards 1. So
+    methods that diverge with negative eigenvalues (``d2``) work, and adapt-while-combine is stable with
+    larger steps. The neighbours stay the same, but a group's mean becomes pairwise messages.
     """
-    _always(topology, "lazy")
-    halved = lru_cache(maxsize=topology.period or 8)(lambda step: _halved(topology(step)))
+    _check_no_threshold(topology, "lazy")
+    halved = lru_cache(maxsize=topology.period or 8)(lambda step: _make_lazy_round(topology(step)))
     return replace(
         topology,
         name=f"lazy({topology.name})",
         at=lambda step: halved(step % topology.period if topology.period else step),
         phases=tuple(map(lazy, topology.phases)),
-        hosts=None,  # no longer a mean of hosts, which shards could carry
+        hosts=None,  # no longer a mean of hosts, so it cannot be sent in shards
     )
 
 
-def _halved(round: Round) -> Round:
+def _make_lazy_round(round: Round) -> Round:
     if round.idle:
         return round
     rows = ({j: weight / 2 for j, weight in row} for row in round.rows)
@@ -130,15 +131,15 @@ def _halved(round: Round) -> Round:
 
 
 def then(first: Topology, steps: int, second: Topology) -> Topology:
-    """``first`` for so many steps, then ``second`` from its beginning. It never repeats as a whole.
+    """Return a topology that runs ``first`` for ``steps`` steps, and then ``second`` from its start.
 
     Raises:
-        SettingsError: ``steps`` is below 0, the workers are not as many, or one is of :func:`above`.
+        SettingsError: ``steps`` is negative, the worker counts differ, or one came from :func:`above`.
     """
     if steps < 0:
         raise out_of_range("steps", steps, "0 or more", "0 leaves the first topology out")
     for topology in (first, second):
-        _always(topology, "then")
+        _check_no_threshold(topology, "then")
     if first.workers != second.workers:
         advice = "build both topologies for the same workers"
         raise out_of_range("second.workers", second.workers, f"{first.workers} as in the first", advice)
@@ -155,11 +156,11 @@ def then(first: Topology, steps: int, second: Topology) -> Topology:
 
 
 def without(dead: Iterable[int], topology: Topology) -> Topology:
-    """The same rounds when some workers take no part; the others keep their mean, in directed rounds too.
+    """Return ``topology`` without the ``dead`` workers; the others keep their mean, even if directed.
 
     Raises:
         SettingsError: ``dead`` names a worker that does not exist.
-        TopologyError: nobody is left.
+        TopologyError: no worker is left.
     """
     gone = frozenset(dead)
     workers = topology.workers
@@ -172,7 +173,9 @@ def without(dead: Iterable[int], topology: Topology) -> Topology:
         f"without({sorted(gone)}, {topology.name})",
         workers,
         topology.period,
-        lambda step: _self_kept(topology(step), gone) if topology.push else topology(step).without(gone),
+        lambda step: (
+            _drop_from_push_sum(topology(step), gone) if topology.push else topology(step).without(gone)
+        ),
         phases=tuple(without(gone, phase) for phase in topology.phases),
         change=topology.change,
         hosts=topology.hosts,
@@ -181,8 +184,8 @@ def without(dead: Iterable[int], topology: Topology) -> Topology:
     )
 
 
-def _self_kept(round: Round, gone: frozenset[int]) -> Round:
-    """A round of push-sum in which each keeps for itself what the workers that are gone would have heard."""
+def _drop_from_push_sum(round: Round, gone: frozenset[int]) -> Round:
+    """Return a push-sum round in which each worker keeps the share that it sent to ``gone`` workers."""
     rows = [{j: w for j, w in row if j not in gone} for row in round.rows]
     for i in gone:
         for j, weight in rows[i].items():

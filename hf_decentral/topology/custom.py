@@ -1,4 +1,4 @@
-"""Topologies of the user's own, from a graph or from weights, checked before they can spoil a run."""
+"""User-defined topologies, built from a graph or from mixing weights and validated before training."""
 
 from __future__ import annotations
 
@@ -11,115 +11,116 @@ from hf_decentral.errors import TopologyError, out_of_range
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology, compose_rounds
 from hf_decentral.topology.spectrum import spectral_radius
-from hf_decentral.topology.static import metropolis
+from hf_decentral.topology.static import build_metropolis_round
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 Edge = tuple[int, int]
-_SLACK = 1e-6  # sums of many weights in single precision are off by less
-_ROUNDING = 1e-12  # those in double precision; what is below stays as it was given
+_SUM_TOLERANCE = 1e-6  # bounds the rounding of a sum of float32 weights
+_ROUNDING = 1e-12  # the same in float64; weights within it are not rescaled
 
 
 def from_graph(graph: Any, workers: int | None = None, name: str | None = None) -> Topology:
-    """Every round averages along the edges of an undirected graph, with Metropolis-Hastings weights.
+    """Return a static topology on an undirected graph, with Metropolis-Hastings weights.
 
     Args:
-        graph: a networkx graph, whose nodes are the workers in their order, or by their numbers where those
-            are 0 to ``W - 1``; or a symmetric adjacency matrix ``[W, W]``, a torch or numpy array or nested
-            lists, in which everything but zero is an edge; or a list of pairs of workers (so that a 2 x 2
-            adjacency matrix must be an array). Loops have no effect.
-        workers: number of workers, ``W``; needed where a list of pairs does not end with the last worker.
-        name: of the topology; left out, one that is made from the weights.
+        graph: one of three forms; self-loops are ignored. A networkx graph, whose nodes are the workers: by
+            label if the labels are 0 to ``W - 1``, else in their order. A symmetric adjacency matrix
+            ``[W, W]`` (torch, numpy or nested lists), in which every nonzero entry is an edge. Or a list of
+            pairs of workers; a 2 x 2 adjacency matrix must therefore be an array.
+        workers: number of workers, ``W``; needed if a list of pairs does not mention the last worker.
+        name: the topology's name; by default derived from the weights.
 
     Raises:
-        TopologyError: the graph is directed or not connected, no such graph, or for other workers.
+        TopologyError: the graph is directed, disconnected or unreadable.
+        SettingsError: ``workers`` does not match the graph.
     """
-    count, edges = _read(graph)
+    count, edges = _read_graph(graph)
     if workers is not None and workers != count:
-        if workers < count or not _is_pairs(graph):
+        if workers < count or not _is_edge_list(graph):
             advice = "leave it out, or give another graph"
             raise out_of_range("workers", workers, f"{count}, the workers of the graph", advice)
         count = workers
     edges = {(min(i, j), max(i, j)) for i, j in edges if i != j}
-    round = metropolis(count, edges)
+    round = build_metropolis_round(count, edges)
     part = find_reachable([round.senders(worker) for worker in range(count)], 0)
     if len(part) < count:
-        raise not_connected(sorted(part), sorted(set(range(count)) - part))
+        raise _not_connected_error(sorted(part), sorted(set(range(count)) - part))
     return Topology.cycle(name or f"graph-{round.key}", [round])
 
 
-def find_reachable(following: Sequence[Iterable[int]], start: int) -> set[int]:
-    """The workers to which a way leads from ``start``, itself among them."""
+def find_reachable(successors: Sequence[Iterable[int]], start: int) -> set[int]:
+    """Return the workers reachable from ``start``, itself included, given each one's successors."""
     seen, todo = {start}, [start]
     while todo:
-        new = set(following[todo.pop()]) - seen
+        new = set(successors[todo.pop()]) - seen
         seen |= new
         todo += new
     return seen
 
 
-def _read(graph: Any) -> tuple[int, set[Edge]]:
-    """The number of workers and the edges, each in one or both directions."""
+def _read_graph(graph: Any) -> tuple[int, set[Edge]]:
+    """Return a graph's number of workers and its edges, each in one or both directions."""
     import numpy as np
     from torch import Tensor
 
     if hasattr(graph, "nodes") and hasattr(graph, "edges"):
-        return _of_networkx(graph)
+        return _read_networkx(graph)
     try:
-        if _is_pairs(graph):
+        if _is_edge_list(graph):
             pairs = np.asarray(graph).astype(np.int64, casting="safe").tolist()
             if not pairs or min(chain(*pairs)) < 0:
-                raise _no_graph("pairs of workers, numbered from 0")
+                raise _unreadable_graph_error("pairs of workers, numbered from 0")
             return max(chain(*pairs)) + 1, {(i, j) for i, j in pairs}
         array = np.asarray(graph.detach().cpu() if isinstance(graph, Tensor) else graph)
         joined = array.astype(np.float64, casting="safe") != 0
     except (TypeError, ValueError) as error:
-        raise _no_graph(str(error)) from error
+        raise _unreadable_graph_error(str(error)) from error
     if joined.ndim != 2 or joined.shape[0] != joined.shape[1] or not joined.size:
-        raise _no_graph(f"an array of shape {list(joined.shape)}")
+        raise _unreadable_graph_error(f"an array of shape {list(joined.shape)}")
     oneway = np.argwhere(joined & ~joined.T).tolist()
     if oneway:
         i, j = oneway[0]
-        raise _directed_graph(f"row {i} has worker {j} and row {j} has not worker {i}")
+        raise _directed_graph_error(f"entry ({i}, {j}) is an edge, but ({j}, {i}) is not")
     return len(joined), {(i, j) for i, j in np.argwhere(joined).tolist()}
 
 
-def _is_pairs(graph: Any) -> bool:
+def _is_edge_list(graph: Any) -> bool:
     if isinstance(graph, (list, tuple, set, frozenset)):
         return all(isinstance(edge, (list, tuple)) and len(edge) == 2 for edge in graph)
     return hasattr(graph, "shape") and len(graph.shape) == 2 and graph.shape[1] == 2 != graph.shape[0]
 
 
-def _of_networkx(graph: Any) -> tuple[int, set[Edge]]:
+def _read_networkx(graph: Any) -> tuple[int, set[Edge]]:
     is_directed: Callable[[], bool] = getattr(graph, "is_directed", lambda: False)
     if is_directed():
-        raise _directed_graph("its edges have directions")
+        raise _directed_graph_error("its edges have directions")
     nodes = list(graph.nodes)
     if not nodes:
-        raise _no_graph("a graph without nodes")
+        raise _unreadable_graph_error("a graph without nodes")
     numbered = set(nodes) == set(range(len(nodes)))
     worker = {node: node if numbered else k for k, node in enumerate(nodes)}
     return len(nodes), {(worker[edge[0]], worker[edge[1]]) for edge in graph.edges}
 
 
-def not_connected(one: Sequence[int], other: Sequence[int]) -> TopologyError:
-    """A graph in several parts, or one on which numbers go in one direction only."""
+def _not_connected_error(one: Sequence[int], other: Sequence[int]) -> TopologyError:
+    """Return the error for a graph with no path from the workers ``one`` to the workers ``other``."""
     return TopologyError(
-        f"nothing leads from {_shown(one)} to {_shown(other)}",
-        "expected a way from every worker to every other, over others and within a period",
+        f"there is no path from {_format_workers(one)} to {_format_workers(other)}",
+        "expected a path from every worker to every other, over the edges of one period",
         f"join the two parts, for example worker {one[0]} and worker {other[0]}",
     )
 
 
-def _shown(workers: Sequence[int]) -> str:
+def _format_workers(workers: Sequence[int]) -> str:
     shown = ", ".join(map(str, workers[:4]))
     more = f", ... ({len(workers)} in all)" if len(workers) > 4 else ""
     return f"worker{'s' if len(workers) > 1 else ''} {shown}{more}"
 
 
-def _directed_graph(cause: str) -> TopologyError:
-    """A graph with edges in one direction, for which Metropolis weights are not defined."""
+def _directed_graph_error(cause: str) -> TopologyError:
+    """Return the error for a directed graph, for which Metropolis weights are not defined."""
     return TopologyError(
         f"the graph is directed: {cause}",
         "Metropolis weights are for undirected graphs",
@@ -127,8 +128,8 @@ def _directed_graph(cause: str) -> TopologyError:
     )
 
 
-def _no_graph(cause: str) -> TopologyError:
-    """Something that cannot be read as a graph."""
+def _unreadable_graph_error(cause: str) -> TopologyError:
+    """Return the error for a value that cannot be read as a graph."""
     return TopologyError(
         f"no graph could be read ({cause})",
         "expected a networkx graph, a square adjacency matrix, or a list of pairs of workers",
@@ -137,24 +138,24 @@ def _no_graph(cause: str) -> TopologyError:
 
 
 def custom(matrix: Any, name: str | None = None, push: bool = False) -> Topology:
-    """A topology of your own weights.
+    """Return a topology with the given mixing weights.
 
     Args:
-        matrix: ``[W, W]``, row ``i`` the weights with which worker ``i`` sums what it hears; or several of
-            them, one a round, which repeat. Torch and numpy arrays and nested lists will do. Sums that are
-            off by the rounding of single precision are scaled.
-        name: of the topology; left out, one that is made from the weights.
-        push: the weights are for push-sum: column ``j`` says how worker ``j`` splits what it has, and only
-            the columns need sum to one. Averaging methods without push-sum refuse such a topology.
+        matrix: ``[W, W]``, where row ``i`` has the weights with which worker ``i`` sums what it receives; or
+            several matrices, one per round, which repeat. Torch, numpy or nested lists. Sums that are off
+            by float32 rounding are rescaled.
+        name: the topology's name; by default derived from the weights.
+        push: the weights are for push-sum: column ``j`` says how worker ``j`` splits its values, and only
+            the columns must sum to one. Averaging methods without push-sum refuse such a topology.
 
     Raises:
-        TopologyError: not square, a weight that is negative or no number, a row or a column that does not sum
-            to one, workers that never hear each other, or rounds that swap numbers and never average them.
+        TopologyError: a matrix is not square, a weight is negative or not finite, a row or column does not
+            sum to one, the graph is disconnected, or the rounds only permute values and never average them.
     """
-    matrices = _matrices(matrix)
+    matrices = _to_matrices(matrix)
     for number, weights in enumerate(matrices):
-        _check(weights, number if len(matrices) > 1 else None, push)
-    matrices = [_scaled(weights.clamp(min=0), 0 if push else 1) for weights in matrices]
+        _check_weights(weights, number if len(matrices) > 1 else None, push)
+    matrices = [_normalize_sums(weights.clamp(min=0), 0 if push else 1) for weights in matrices]
     _check_mixing(matrices)
     rounds = [Round.from_matrix(weights) for weights in matrices]
     if name is None:
@@ -163,8 +164,8 @@ def custom(matrix: Any, name: str | None = None, push: bool = False) -> Topology
     return Topology.cycle(name, rounds, push=push)
 
 
-def _matrices(given: Any) -> list[Tensor]:
-    """One or several ``[W, W]`` in float64."""
+def _to_matrices(given: Any) -> list[Tensor]:
+    """Convert one or several weight matrices to a list of ``[W, W]`` float64 tensors."""
     import numpy as np
     import torch
 
@@ -173,26 +174,26 @@ def _matrices(given: Any) -> list[Tensor]:
             given = [m.detach().cpu() if isinstance(m, torch.Tensor) else m for m in given]
         array = np.asarray(given.detach().cpu() if isinstance(given, torch.Tensor) else given)
         stack = torch.from_numpy(array.astype(np.float64, casting="safe"))
-    except (TypeError, ValueError) as error:  # ragged, or no numbers
-        raise _no_matrix(str(error)) from error
+    except (TypeError, ValueError) as error:  # ragged, or not numeric
+        raise _not_a_matrix_error(str(error)) from error
     if stack.ndim not in (2, 3) or stack.shape[-1] != stack.shape[-2] or not stack.numel():
-        raise _no_matrix(f"its shape is {list(stack.shape)}")
+        raise _not_a_matrix_error(f"its shape is {list(stack.shape)}")
     return [stack] if stack.ndim == 2 else list(stack)
 
 
-_ROWS = (
-    "rows sum to one: a worker takes a mean of what it hears",
+_ROW_SUM_HELP = (
+    "rows sum to one: a worker takes a weighted mean of what it receives",
     "divide the row by its sum, or give the bare graph to from_graph(), which finds weights",
 )
-_COLUMNS = (
-    "columns sum to one: what the others take of a worker, and it keeps, is all that it has",
+_COLUMN_SUM_HELP = (
+    "columns sum to one, so that averaging keeps the mean of all workers",
     "make the matrix symmetric, or give the bare graph to from_graph(); push=True is for push-sum, "
     "where only columns must sum to one",
 )
 
 
-def _check(weights: Tensor, number: int | None, push: bool) -> None:
-    """Each weight, then each sum; ``number`` is the round's where there are several."""
+def _check_weights(weights: Tensor, number: int | None, push: bool) -> None:
+    """Check a matrix's weights and their sums; ``number`` is the round's index if there are several."""
     where = "" if number is None else f" of round {number}"
     bad = (~weights.isfinite() | (weights < -_ROUNDING)).nonzero().tolist()
     if bad:
@@ -200,50 +201,50 @@ def _check(weights: Tensor, number: int | None, push: bool) -> None:
         raise TopologyError(
             f"row {i}, column {j}{where} has the weight {float(weights[i, j]):g}",
             "weights are 0 or more",
-            f"make what worker {i} takes of worker {j} 0 or more, and its row sum to one",
+            f"make worker {i}'s weight for worker {j} 0 or more, and its row sum to one",
         )
-    for name, dim, expected, advice in (("row", 1, *_ROWS), ("column", 0, *_COLUMNS)):
+    for name, dim, expected, advice in (("row", 1, *_ROW_SUM_HELP), ("column", 0, *_COLUMN_SUM_HELP)):
         sums = weights.sum(dim)
-        off = ((sums - 1).abs() > _SLACK).nonzero().flatten().tolist()
+        off = ((sums - 1).abs() > _SUM_TOLERANCE).nonzero().flatten().tolist()
         if off and not (push and name == "row"):
             total = float(sums[off[0]])
             raise TopologyError(f"{name} {off[0]}{where} sums to {total:.9g}", expected, advice)
 
 
-def _scaled(weights: Tensor, dim: int) -> Tensor:
-    """Weights whose rows (``dim`` 1) or columns sum to one, unless they did so but for rounding."""
+def _normalize_sums(weights: Tensor, dim: int) -> Tensor:
+    """Scale the rows (``dim`` 1) or columns to sum to one, unless they do so up to rounding."""
     sums = weights.sum(dim, keepdim=True)
     return weights if bool(((sums - 1).abs() < _ROUNDING).all()) else weights / sums
 
 
 def _check_mixing(matrices: Sequence[Tensor]) -> None:
-    """Numbers of every worker must reach every other, and must not come back as they went."""
+    """Check that the graph is strongly connected, and that a period shrinks all differences."""
     import torch
 
     workers = len(matrices[0])
     linked = torch.stack([weights > 0 for weights in matrices]).any(0)
     senders, receivers = ([row.nonzero().flatten().tolist() for row in way] for way in (linked, linked.T))
-    everybody = set(range(workers))
+    all_workers = set(range(workers))
     receiving = find_reachable(receivers, 0)
-    if receiving != everybody:
-        raise not_connected(sorted(receiving), sorted(everybody - receiving))
+    if receiving != all_workers:
+        raise _not_connected_error(sorted(receiving), sorted(all_workers - receiving))
     sending = find_reachable(senders, 0)
-    if sending != everybody:
-        raise not_connected(sorted(everybody - sending), sorted(sending))
+    if sending != all_workers:
+        raise _not_connected_error(sorted(all_workers - sending), sorted(sending))
     if all(bool((weights.diagonal() > 0).all()) for weights in matrices):
-        return  # whoever keeps a part of its own averages
+        return  # a connected graph with positive own weights always mixes
     if spectral_radius(compose_rounds(matrices) - 1 / workers) > 1 - 1e-9:
         raise TopologyError(
-            "the rounds pass numbers around and never come nearer to the mean",
+            "the rounds pass values around and never approach the mean",
             "differences shrink over a period (its second eigenvalue is below 1)",
             "give the workers a weight of their own: (I + M) / 2 will do",
         )
 
 
-def _no_matrix(cause: str) -> TopologyError:
-    """Weights that are not a square matrix of numbers."""
+def _not_a_matrix_error(cause: str) -> TopologyError:
+    """Return the error for weights that are not a square numeric matrix."""
     return TopologyError(
-        f"the weights are no matrix ({cause})",
+        f"the weights form no matrix ({cause})",
         "expected one of [workers, workers], or several of one size, one for each round",
-        "row i holds the weights with which worker i sums what it hears, its own among them",
+        "row i holds the weights with which worker i sums what it receives, its own weight included",
     )

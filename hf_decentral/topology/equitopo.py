@@ -8,64 +8,68 @@ from math import ceil, log
 
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
-from hf_decentral.topology.base import Hosts, Topology, permutation, shifted
+from hf_decentral.topology.base import Hosts, Topology, build_circulant, draw_permutation
 
 _DRAWS = 64
 
 
 def d_equistatic(workers: int, hosts: Hosts = None, seed: int = 0, graphs: int = 0) -> Topology:
-    """D-EquiStatic: the mean of ``M`` directed graphs ``A(u) = I / n + (1 - 1 / n) P^u``, ``P`` the shift by
-    one; the shifts ``u`` are the best of some draws.
+    """Return D-EquiStatic, the mean of ``M`` directed graphs ``A(u) = I / n + (1 - 1 / n) P^u``.
 
-    The hosts do not matter. With ``M`` about ``ln n`` the rate hardly falls as the workers grow in number.
+    ``P`` is the cyclic shift by one, and the shifts ``u`` are the best of several random draws. With ``M``
+    about ``ln n``, mixing hardly slows down as workers are added. ``hosts`` is ignored.
 
     Args:
         seed: of the draws.
-        graphs: ``M``, at most ``n - 1``, which is the complete graph; 0: ``ln n``, rounded up.
+        graphs: ``M``, at most ``n - 1``, which gives the complete graph; 0 means ``ceil(ln n)``.
     """
-    return _static("d_equistatic", workers, seed, graphs, (1,))
+    return _build_equistatic("d_equistatic", workers, seed, graphs, (1,))
 
 
 def u_equistatic(workers: int, hosts: Hosts = None, seed: int = 0, graphs: int = 0) -> Topology:
-    """U-EquiStatic: as :func:`d_equistatic`, but of the symmetric ``(A(u) + A(-u)) / 2``: a worker has up to
-    ``2 M`` neighbours."""
-    return _static("u_equistatic", workers, seed, graphs, (1, -1))
+    """Return U-EquiStatic, the symmetric form of :func:`d_equistatic`.
+
+    It averages the graphs ``(A(u) + A(-u)) / 2``, so a worker has up to ``2 M`` neighbours.
+    """
+    return _build_equistatic("u_equistatic", workers, seed, graphs, (1, -1))
 
 
-def _static(name: str, workers: int, seed: int, graphs: int, signs: tuple[int, ...]) -> Topology:
+def _build_equistatic(name: str, workers: int, seed: int, graphs: int, signs: tuple[int, ...]) -> Topology:
     if workers == 1:
         return Topology.cycle(name, [Round.identity(1)])
     if graphs > workers - 1:
-        advice = f"leave it out for {_few(workers)}"
+        advice = f"leave it out for {_default_graph_count(workers)}"
         raise out_of_range("graphs", graphs, f"at most {workers - 1}, one less than workers", advice)
-    shifts = _best(name, workers, seed, graphs or _few(workers), signs)
-    heard = Counter(sign * u % workers for u in shifts for sign in signs)
-    # Whole numbers are divided once, so that the mean of all graphs is 1 / n to the last bit.
+    shifts = _choose_shifts(name, workers, seed, graphs or _default_graph_count(workers), signs)
+    shift_counts = Counter(sign * u % workers for u in shifts for sign in signs)
+    # Integers are divided only once, so that the mean of all graphs is 1 / n to the last bit.
     total = workers * len(shifts) * len(signs)
-    weights = {-u: times * (workers - 1) / total for u, times in heard.items()}
-    return Topology.cycle(name, [shifted({0: 1 / workers, **weights}, workers)])
+    weights = {-u: times * (workers - 1) / total for u, times in shift_counts.items()}
+    return Topology.cycle(name, [build_circulant({0: 1 / workers, **weights}, workers)])
 
 
-def _few(workers: int) -> int:
+def _default_graph_count(workers: int) -> int:
     return max(1, ceil(log(workers)))
 
 
-def _best(name: str, workers: int, seed: int, graphs: int, signs: tuple[int, ...]) -> list[int]:
-    """The shifts that leave least of the differences, among 64 draws; more if none of those is connected."""
+def _choose_shifts(name: str, workers: int, seed: int, graphs: int, signs: tuple[int, ...]) -> list[int]:
+    """Return the shifts that mix fastest among 64 draws; draw more if none of those is connected."""
     best: list[int] = []
-    least, draw = 1.0, 0
+    smallest, draw = 1.0, 0
     while draw < _DRAWS or not best:
-        shifts = sorted(1 + u for u in permutation(workers - 1, name, seed, draw)[:graphs])
-        # Rounded: what differs in its last bits from machine to machine must not decide.
-        left = round(_left(workers, [sign * u for u in shifts for sign in signs]), 9)
-        if left < least:
-            best, least = shifts, left
+        shifts = sorted(1 + u for u in draw_permutation(workers - 1, name, seed, draw)[:graphs])
+        # Rounded, so that last bits that differ between machines cannot change the choice.
+        eigenvalue = round(
+            _compute_second_eigenvalue(workers, [sign * u for u in shifts for sign in signs]), 9
+        )
+        if eigenvalue < smallest:
+            best, smallest = shifts, eigenvalue
         draw += 1
     return best
 
 
-def _left(workers: int, shifts: Iterable[int]) -> float:
-    """Second largest modulus of the eigenvalues: those of a circulant are the Fourier transform of a row."""
+def _compute_second_eigenvalue(workers: int, shifts: Iterable[int]) -> float:
+    """Return the second largest absolute eigenvalue of a circulant, from the Fourier transform of a row."""
     import numpy as np
 
     row = np.zeros(workers)

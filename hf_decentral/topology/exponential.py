@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 from hf_decentral.rounds import Round
-from hf_decentral.topology.base import Hosts, Topology, shifted
+from hf_decentral.topology.base import Hosts, Topology, build_circulant
 
 
 def one_peer_exponential(workers: int, hosts: Hosts = None) -> Topology:
-    """In round ``t`` worker ``i`` hears ``i - 2^t`` with weight one half.
+    """Return the topology in whose round ``t`` worker ``i`` averages with ``i - 2^t``.
 
-    The hosts do not matter. The period is ``ceil(log2 W)``; it ends in the exact mean where ``W`` is a power
-    of two.
+    Both have weight 1/2. The period is ``ceil(log2 W)``, and ends in the exact mean if ``W`` is a power of
+    two. ``hosts`` is ignored.
     """
-    rounds = [shifted({0: 0.5, -distance: 0.5}, workers) for distance in _distances(workers)]
+    rounds = [build_circulant({0: 0.5, -distance: 0.5}, workers) for distance in _list_distances(workers)]
     return Topology.cycle("one_peer_exponential", rounds or [Round.identity(workers)])
 
 
 def static_exponential(workers: int, hosts: Hosts = None) -> Topology:
-    """In every round worker ``i`` hears all ``c`` workers ``i - 2^t`` at once, each with ``1 / (c + 1)``.
+    """Return the static graph in which worker ``i`` receives from all workers ``i - 2^t``.
 
-    The hosts do not matter. ``c = ceil(log2 W)``; for even ``W`` a round leaves ``1 - 2 / (c + 1)`` of the
-    differences at worst.
+    There are ``c = ceil(log2 W)`` of them, each with weight ``1 / (c + 1)``. For even ``W`` a round
+    multiplies differences by at most ``1 - 2 / (c + 1)``. ``hosts`` is ignored.
     """
-    distances = _distances(workers)
+    distances = _list_distances(workers)
     weight = 1 / (len(distances) + 1)
-    round = shifted({0: weight, **{-distance: weight for distance in distances}}, workers)
+    round = build_circulant({0: weight, **{-distance: weight for distance in distances}}, workers)
     return Topology.cycle("static_exponential", [round])
 
 
-def _distances(workers: int) -> list[int]:
+def _list_distances(workers: int) -> list[int]:
     return [2**t for t in range((workers - 1).bit_length())]

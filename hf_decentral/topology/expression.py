@@ -1,8 +1,7 @@
-"""Topologies written as text: names, some with numbers, and combinators around them, as
-``then(complete, 500, base_graph(2))``.
+"""Parse topology expressions, such as ``then(complete, 500, base_graph(2))``.
 
-What is read is what ``Topology.name`` prints, so a schedule may stand wherever the name of a topology may: on
-a command line, in the environment, in a launch file.
+The syntax is what ``Topology.name`` prints. So a schedule can be given wherever a topology's name can: on a
+command line, in the environment or in a launch file.
 """
 
 from __future__ import annotations
@@ -23,29 +22,29 @@ COMBINATORS: dict[str, tuple[Callable[..., Topology], Kinds]] = {
     "rounds": (rounds, (int, Topology)),
     "then": (then, (Topology, int, Topology)),
 }
-"""Functions with the kinds of their arguments: whole numbers (``int``) or any (``float``)."""
+"""Each combinator with the types of its arguments; ``float`` also accepts integers."""
 
 
 def evaluate(
     text: str, known: Mapping[str, int], build: Callable[[str, tuple[int, ...]], Topology]
 ) -> Topology:
-    """The topology that a text describes.
+    """Build the topology that an expression describes.
 
     Args:
         text: for example ``"every(8, ring)"``.
-        known: the names of topologies, and how many numbers each takes.
-        build: makes the topology of a name and its numbers.
+        known: the names of topologies, and how many arguments each takes.
+        build: builds a topology from its name and arguments.
     """
 
-    def value(call: Any, kind: type) -> Any:
+    def evaluate_node(call: Any, kind: type) -> Any:
         if kind is not Topology and type(call) in (int, kind):
             return call
         if kind is not Topology or not isinstance(call, Call):
-            raise _not_an_expression(text)
+            raise _syntax_error(text)
         name, arguments = call
         if name in known:
             if arguments is not None:
-                _check_numbers(text, name, arguments, known[name])
+                _check_arguments(text, name, arguments, known[name])
             return build(name, arguments or ())
         if arguments is None:
             raise unknown_name("topology", name, known)
@@ -54,27 +53,27 @@ def evaluate(
             raise unknown_name("combinator of topologies", name, [*COMBINATORS, *taking])
         make, kinds = COMBINATORS[name]
         if len(arguments) != len(kinds):
-            raise _not_an_expression(text)
-        return make(*map(value, arguments, kinds))
+            raise _syntax_error(text)
+        return make(*map(evaluate_node, arguments, kinds))
 
     try:
         call = parse(text)
     except ValueError:
-        raise _not_an_expression(text) from None
-    topology: Topology = value(call, Topology)
+        raise _syntax_error(text) from None
+    topology: Topology = evaluate_node(call, Topology)
     return topology
 
 
-def _check_numbers(text: str, name: str, given: tuple[Any, ...], most: int) -> None:
-    """See that a topology gets the whole numbers that it takes."""
+def _check_arguments(text: str, name: str, given: tuple[Any, ...], most: int) -> None:
+    """Check that a topology is given 1 to ``most`` non-negative integers."""
     if not 0 < len(given) <= most or not all(type(number) is int and number >= 0 for number in given):
-        takes = f"whole numbers of 0 or more, at most {most} of them" if most else "no numbers"
+        takes = f"whole numbers of 0 or more, at most {most} of them" if most else "no arguments"
         advice = f"write {name!r} alone" + (f", or for example '{name}(4)'" if most else "")
         raise SettingsError(f"topology {text!r} was given", f"{name!r} takes {takes}", advice)
 
 
-def _not_an_expression(text: str) -> SettingsError:
-    """A text with parentheses that is not a topology."""
+def _syntax_error(text: str) -> SettingsError:
+    """Return the error for a text that is not a valid topology expression."""
     return SettingsError(
         f"topology {text!r} was given",
         f"a name, or {' or '.join(COMBINATORS)} around names and numbers",

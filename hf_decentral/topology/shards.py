@@ -1,9 +1,9 @@
-"""Averages over two hosts that travel by shards.
+"""Find the averages over two hosts that can be sent in shards.
 
-Where all workers of two hosts, ``m`` on each, take the same part of the mean of their own host and of the
-other's, none needs to send all its parameters over the network: a reduce-scatter inside the host leaves
-worker ``k`` with the ``k``-th part of the host's mean, it swaps this ``1/m`` with worker ``k`` of the other
-host, and an all-gather inside brings the parts together. One copy of the parameters leaves a host, not ``m``.
+Suppose all workers of two hosts, ``m`` on each, take the same weighted sum of the two hosts' means. Then no
+worker needs to send all its parameters over the network. A reduce-scatter inside the host leaves worker ``k``
+with shard ``k`` of the host's mean, it swaps that ``1/m`` with worker ``k`` of the other host, and an
+all-gather inside the host joins the shards. A host sends one copy of the parameters instead of ``m``.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from hf_decentral.topology.base import Group, Topology, group_by_host
 
 @dataclass(frozen=True)
 class Shards:
-    """How one worker takes part."""
+    """One worker's part in a sharded exchange between two hosts."""
 
     inside: Group  # the workers of its host, ascending; the `k`-th has the `k`-th shard
-    # Those of the other host; empty where the host takes its own mean in a round in which others take another
-    # average, so that there is no collective for it.
+    # The workers of the other host. Empty if this host takes only its own mean, in a round that does not
+    # consist of group means and so has no All-Reduce for it.
     across: Group
-    weight: float  # weight of the other host's mean; the own one's is the rest
+    weight: float  # weight of the other host's mean; the own host's mean has the rest
 
 
-def by_shards(round: Round, hosts: Iterable[int]) -> dict[int, Shards]:
-    """The workers that can exchange by shards; all of a host and of its partner can, or none."""
+def assign_shards(round: Round, hosts: Iterable[int]) -> dict[int, Shards]:
+    """Return the part of each worker that can exchange shards; two paired hosts do so wholly or not."""
     members = group_by_host(round.workers, tuple(hosts))
     host = {worker: number for number, group in enumerate(members) for worker in group}
     shards: dict[int, Shards] = {}
@@ -36,16 +36,20 @@ def by_shards(round: Round, hosts: Iterable[int]) -> dict[int, Shards]:
         if len(inside) < 2 or len(others) > 1:
             continue
         across: Group = members[others.pop()] if others else ()
-        if not across and round.groups is None and _even(round, inside, ()):
+        if not across and round.groups is None and _is_uniform_per_host(round, inside, ()):
             shards.update((worker, Shards(inside, (), 0.0)) for worker in inside)
-        if len(across) == len(inside) and _even(round, inside, across) and _even(round, across, inside):
+        if (
+            len(across) == len(inside)
+            and _is_uniform_per_host(round, inside, across)
+            and _is_uniform_per_host(round, across, inside)
+        ):
             weight = dict(round.rows[inside[0]])[across[0]] * len(across)
             shards.update((worker, Shards(inside, across, weight)) for worker in inside)
     return shards
 
 
-def _even(round: Round, inside: Group, across: Group) -> bool:
-    """Whether all of ``inside`` sum all of both hosts, and those of one host with one weight."""
+def _is_uniform_per_host(round: Round, inside: Group, across: Group) -> bool:
+    """Return whether the workers ``inside`` share one row, which covers both hosts with one weight each."""
     row = round.rows[inside[0]]
     weights = dict(row)
     return (
@@ -56,13 +60,13 @@ def _even(round: Round, inside: Group, across: Group) -> bool:
 
 
 def find_sharded_rounds(topology: Topology) -> dict[str, dict[int, Shards]]:
-    """What :func:`by_shards` finds in the rounds of a topology that repeat, by the key of the round."""
+    """Return the sharded exchanges of a topology's repeating rounds, by round key and worker."""
     by_round: dict[str, dict[int, Shards]] = {}
     for phase in topology.phases:
         by_round.update(find_sharded_rounds(phase))
     if topology.hosts is not None and topology.period is not None:
         for round in dict.fromkeys(topology.rounds()):
-            shards = by_shards(round, topology.hosts)
+            shards = assign_shards(round, topology.hosts)
             if shards:
                 by_round[round.key] = shards
     return by_round

@@ -6,30 +6,34 @@ from collections.abc import Iterable
 from math import isqrt
 
 from hf_decentral.rounds import Round, Row
-from hf_decentral.topology.base import Hosts, Topology, cannot_serve, shifted
+from hf_decentral.topology.base import Hosts, Topology, build_circulant, unsupported_workers_error
 
 
 def ring(workers: int, hosts: Hosts = None) -> Topology:
-    """Worker ``i`` hears ``i - 1`` and ``i + 1``; with fewer than four workers that is the complete graph."""
+    """Return the ring: worker ``i`` averages with ``i - 1`` and ``i + 1``; complete below four workers."""
     if workers < 4:
         return Topology.cycle("ring", [Round.average([range(workers)], workers)])
-    return Topology.cycle("ring", [shifted({-1: 1 / 3, 0: 1 / 3, 1: 1 / 3}, workers)])
+    return Topology.cycle("ring", [build_circulant({-1: 1 / 3, 0: 1 / 3, 1: 1 / 3}, workers)])
 
 
 def complete(workers: int, hosts: Hosts = None) -> Topology:
-    """Every round is the mean over all workers; the hosts do not matter."""
+    """Return the complete graph: every round is the mean of all workers. ``hosts`` is ignored."""
     return Topology.cycle("complete", [Round.average([range(workers)], workers)])
 
 
 def star(workers: int, hosts: Hosts = None) -> Topology:
-    """Worker 0 and each other worker hear each other with weight ``1 / W``, the others keep the rest
-    (Metropolis weights). The hosts do not matter. Second eigenvalue ``1 - 1 / W``."""
-    return Topology.cycle("star", [metropolis(workers, ((0, i) for i in range(1, workers)))])
+    """Return the star, in which worker 0 and each other worker give each other the weight ``1 / W``.
+
+    The others keep the rest (Metropolis weights). The second eigenvalue is ``1 - 1 / W``. ``hosts`` is
+    ignored.
+    """
+    return Topology.cycle("star", [build_metropolis_round(workers, ((0, i) for i in range(1, workers)))])
 
 
-def metropolis(workers: int, edges: Iterable[tuple[int, int]]) -> Round:
-    """Metropolis-Hastings weights: ``w_ij = 1 / (1 + max(d_i, d_j))`` on an edge, ``d`` the number of edges
-    at a worker, which keeps the rest. Symmetric and doubly stochastic on any graph.
+def build_metropolis_round(workers: int, edges: Iterable[tuple[int, int]]) -> Round:
+    """Return the round with Metropolis-Hastings weights, symmetric and doubly stochastic on any graph.
+
+    An edge has ``w_ij = 1 / (1 + max(d_i, d_j))``, where ``d`` is the degree; each worker keeps the rest.
 
     Args:
         edges: each once, and none from a worker to itself.
@@ -43,19 +47,19 @@ def metropolis(workers: int, edges: Iterable[tuple[int, int]]) -> Round:
     for i, others in enumerate(beside):
         most = 1 / (1 + degree[i])
         row = {j: 1 / (1 + max(degree[i], degree[j])) for j in others}
-        # Written so that a worker among others with no more edges has equal weights to the last bit.
+        # Written so that a worker's weights are bitwise equal if no neighbour has a higher degree.
         row[i] = most + sum(most - weight for weight in row.values())
         rows.append(tuple(sorted(row.items())))
     return Round(tuple(rows))
 
 
 def hypercube(workers: int, hosts: Hosts = None) -> Topology:
-    """``1 / (r + 1)`` from oneself and from each of the ``r`` workers whose number differs in one bit.
+    """Return the hypercube on ``2^r`` workers, whose neighbours' indices differ in one bit.
 
-    There are ``2^r`` workers; the hosts do not matter. Second eigenvalue ``1 - 2 / (r + 1)``.
+    All weights are ``1 / (r + 1)``, and the second eigenvalue is ``1 - 2 / (r + 1)``. ``hosts`` is ignored.
     """
     if not is_power_of_two(workers):
-        raise cannot_serve("hypercube", workers, "a power of two of workers", is_power_of_two)
+        raise unsupported_workers_error("hypercube", workers, "a power of two of workers", is_power_of_two)
     bits = [1 << bit for bit in range(workers.bit_length() - 1)]
     weight = 1 / (len(bits) + 1)
     rows = [tuple((j, weight) for j in sorted([i, *(i ^ bit for bit in bits)])) for i in range(workers)]
@@ -63,21 +67,21 @@ def hypercube(workers: int, hosts: Hosts = None) -> Topology:
 
 
 def is_power_of_two(workers: int) -> bool:
-    """Whether it is a power of two."""
+    """Return whether the number of workers is a power of two."""
     return workers & (workers - 1) == 0
 
 
 def torus(workers: int, hosts: Hosts = None) -> Topology:
-    """A fifth from each of four neighbours on a grid of ``a x b`` workers, as near to a square as it can be.
+    """Return the torus on the most nearly square grid of ``a x b`` workers; all five weights are 1/5.
 
-    Worker ``i`` stands in row ``i // b`` and column ``i % b``; the hosts do not matter. The eigenvalues are
+    Worker ``i`` is in row ``i // b`` and column ``i % b``; ``hosts`` is ignored. The eigenvalues are
     ``(1 + 2 cos(2 pi k / a) + 2 cos(2 pi l / b)) / 5``, the smallest near -3/5: D2 diverges on it.
     """
     if workers == 1:
         return Topology.cycle("torus", [Round.identity(1)])
-    a, b = _sides(workers)
+    a, b = _choose_grid_shape(workers)
     if a == 1:
-        raise cannot_serve("torus", workers, "a x b workers, a and b 3 or more", fills_torus)
+        raise unsupported_workers_error("torus", workers, "a x b workers, a and b 3 or more", fills_torus)
     rows = []
     for i in range(workers):
         row, column = divmod(i, b)
@@ -88,12 +92,12 @@ def torus(workers: int, hosts: Hosts = None) -> Topology:
 
 
 def fills_torus(workers: int) -> bool:
-    """Whether so many workers fill a grid."""
-    return workers == 1 or _sides(workers)[0] > 1
+    """Return whether the workers fill a grid with sides of at least 3, or there is only one."""
+    return workers == 1 or _choose_grid_shape(workers)[0] > 1
 
 
-def _sides(workers: int) -> tuple[int, int]:
-    """``a <= b`` with ``a b = workers`` and ``a`` as large as it can be; 1 and all where ``a`` is below 3."""
+def _choose_grid_shape(workers: int) -> tuple[int, int]:
+    """Return the most nearly equal factors ``3 <= a <= b`` of ``workers``, or else ``(1, workers)``."""
     sides = (a for a in range(isqrt(workers), 2, -1) if workers % a == 0)
     a = next(sides, 1)
     return a, workers // a

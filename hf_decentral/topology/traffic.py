@@ -13,30 +13,32 @@ from hf_decentral.topology.shards import Shards, find_sharded_rounds
 def count_sent(
     round: Round, coded: bool = False, shards: Mapping[int, Shards] | None = None
 ) -> tuple[float, ...]:
-    """What each worker sends, in multiples of the parameters' bytes.
+    """Return what each worker sends in a round, in multiples of the parameters' bytes.
 
-    A worker among ``shards``, with ``m`` on its host, sends ``(m - 1) / m`` in each of its two exchanges
+    A worker in ``shards``, with ``m`` workers on its host, sends ``(m - 1) / m`` in each of its two exchanges
     inside the host, and ``1 / m`` to the other host if there is one. A mean over ``q >= 3`` workers is one
-    ring all-reduce, ``2 (q - 1) / q``; everything else travels whole to each worker that hears it. So does
-    everything that is ``coded``: codes cannot be summed on the way.
+    ring All-Reduce, ``2 (q - 1) / q``. Otherwise a worker sends a whole copy to each receiver. It always does
+    if ``coded``, since compressed messages cannot be summed on the way.
     """
     groups = {worker: len(group) for group in round.groups or () for worker in group}
-    if coded and round.groups is not None:  # listing who hears whom takes long in large groups
+    if coded and round.groups is not None:  # listing the receivers of large groups is slow
         return tuple(groups.get(i, 1) - 1.0 for i in range(round.workers))
     if coded:
         return tuple(float(len(round.receivers(i))) for i in range(round.workers))
-    return tuple(_sent(round, i, groups.get(i, 0), (shards or {}).get(i)) for i in range(round.workers))
+    return tuple(
+        _count_worker_sent(round, i, groups.get(i, 0), (shards or {}).get(i)) for i in range(round.workers)
+    )
 
 
 def count_mean_sent(topology: Topology, rounds: Sequence[Round], coded: bool = False) -> float:
-    """What :func:`count_sent` counts, as the mean over all workers and over some rounds of a topology."""
+    """Return the mean of :func:`count_sent` over all workers and the given rounds of a topology."""
     shards = find_sharded_rounds(topology)
     return fmean(
         fmean(count_sent(round, coded, shards.get(round.key) if shards else None)) for round in rounds
     )
 
 
-def _sent(round: Round, worker: int, group: int, shards: Shards | None) -> float:
+def _count_worker_sent(round: Round, worker: int, group: int, shards: Shards | None) -> float:
     if shards is not None:
         size = len(shards.inside)
         return (2 * (size - 1) + (1 if shards.across else 0)) / size

@@ -142,11 +142,11 @@ def test_what_cannot_be_meant() -> None:
         rounds(0, ring)
     with pytest.raises(SettingsError, match="steps=-1"):
         then(ring, -1, ring)
-    with pytest.raises(SettingsError, match="4 as in the first"):
+    with pytest.raises(SettingsError, match="(?s)workers=.*4"):
         then(ring, 1, build("ring", 5))
-    with pytest.raises(SettingsError, match="workers of 0 to 3"):
+    with pytest.raises(SettingsError, match="0 to 3"):
         without({4}, ring)
-    with pytest.raises(TopologyError, match="All 4 workers were taken out"):
+    with pytest.raises(TopologyError, match="4 workers"):
         without(range(4), ring)
 
 
@@ -177,7 +177,7 @@ def test_above_stands_outside_of_all_others() -> None:
         lambda: then(request, 3, ring),
         lambda: then(ring, 3, request),
     ):
-        with pytest.raises(SettingsError, match="outside of all other combinators"):
+        with pytest.raises(SettingsError, match=r"around above\("):
             around()
     assert above(1, every(2, ring)).least == 1
 

@@ -78,23 +78,23 @@ def changed(*changes: tuple[int, int, float]) -> Any:
         ([["a", "b"], ["c", "d"]], "no matrix"),
         (RING.to(torch.complex64), "no matrix"),
         ([RING, PAIRS[0]], "no matrix"),
-        (torch.eye(3), "Nothing leads from worker 0 to workers 1, 2."),
+        (torch.eye(3), "from worker 0 to workers 1, 2."),
         (
             torch.block_diag(RING, RING),
             "from workers 0, 1, 2, 3, ... (6 in all) to workers 6, 7, 8, 9, ... (6",
         ),
-        ([PAIRS[0], PAIRS[0]], "Nothing leads from workers 0, 1 to workers 2, 3."),
-        (SWAP, "never come nearer to the mean"),
-        ([[0.0, 0.5, 0.0, 0.5], [0.5, 0.0, 0.5, 0.0]] * 2, "never come nearer to the mean"),
+        ([PAIRS[0], PAIRS[0]], "from workers 0, 1 to workers 2, 3."),
+        (SWAP, "second eigenvalue"),
+        ([[0.0, 0.5, 0.0, 0.5], [0.5, 0.0, 0.5, 0.0]] * 2, "second eigenvalue"),
     ],
 )
-def test_each_fault_has_its_sentence(given: Any, told: str) -> None:
+def test_invalid_weights_are_refused_with_the_offending_value(given: Any, told: str) -> None:
     with pytest.raises(TopologyError) as refused:
         custom(given)
     assert told in str(refused.value)
 
 
-def test_for_push_sum_columns_count() -> None:
+def test_push_sum_needs_only_columns_to_sum_to_one() -> None:
     topology = custom(PUSHED, push=True)
     assert topology.push and topology(0).matrix().tolist() == PUSHED.tolist()
     for around in (
@@ -108,9 +108,9 @@ def test_for_push_sum_columns_count() -> None:
             torch.testing.assert_close(round.matrix().sum(0), torch.ones(3).double(), rtol=0, atol=1e-12)
     with pytest.raises(TopologyError, match="Column 0 sums to 0.9"):
         custom(PUSHED - torch.tensor([[0.1, 0, 0], [0, 0, 0], [0, 0, 0]]), push=True)
-    with pytest.raises(TopologyError, match="Nothing leads from worker 0 to workers 1, 2"):
+    with pytest.raises(TopologyError, match="from worker 0 to workers 1, 2"):
         custom(SPLIT, push=True)
-    with pytest.raises(TopologyError, match="Nothing leads from workers 1, 2 to worker 0"):
+    with pytest.raises(TopologyError, match="from workers 1, 2 to worker 0"):
         custom([[0.5, 0.0, 0.0], [0.25, 0.5, 0.5], [0.25, 0.5, 0.5]], push=True)
     with pytest.raises(TopologyError, match="Row 1 sums to 1.25"):
         custom(PUSHED)
@@ -196,28 +196,28 @@ def test_a_complete_graph_is_one_mean() -> None:
 @pytest.mark.parametrize(
     ("given", "workers", "kind", "told"),
     [
-        ([(0, 1), (2, 3)], None, TopologyError, "Nothing leads from workers 0, 1 to workers 2, 3."),
+        ([(0, 1), (2, 3)], None, TopologyError, "from workers 0, 1 to workers 2, 3."),
         ([(0, 1), (1, 2)], 4, TopologyError, "from workers 0, 1, 2 to worker 3"),
         ([(0, 1), (1, 4)], 3, SettingsError, "workers=3"),
-        (np.eye(3), None, TopologyError, "join the two parts, for example worker 0 and worker 1"),
+        (np.eye(3), None, TopologyError, "worker 0 and worker 1"),
         (np.ones((3, 3)), 4, SettingsError, "workers=4"),
         (
             np.array([[0, 1, 0], [0, 0, 1], [0, 1, 0]]),
             None,
             TopologyError,
-            "row 0 has worker 1 and row 1 has not",
+            "(0, 1) is an edge",
         ),
         (graph([0, 1], [(0, 1)], directed=True), None, TopologyError, "to_undirected"),
         (graph([], []), None, TopologyError, "a graph without nodes"),
         ([], None, TopologyError, "pairs of workers"),
         ([(0, -1)], None, TopologyError, "pairs of workers"),
-        ([(0, 1.5)], None, TopologyError, "no graph could be read"),
-        ("ring", None, TopologyError, "no graph could be read"),
+        ([(0, 1.5)], None, TopologyError, "no graph"),
+        ("ring", None, TopologyError, "no graph"),
         (np.ones((2, 3)), None, TopologyError, "an array of shape [2, 3]"),
-        (None, None, TopologyError, "no graph could be read"),
+        (None, None, TopologyError, "no graph"),
     ],
 )
-def test_what_is_no_connected_graph(
+def test_invalid_graphs_are_refused(
     given: Any, workers: int | None, kind: type[Exception], told: str
 ) -> None:
     with pytest.raises(kind) as refused:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology, build, every, spectrum, then, without
-from hf_decentral.topology.shards import by_shards, find_sharded_rounds
+from hf_decentral.topology.shards import assign_shards, find_sharded_rounds
 from hf_decentral.topology.spectrum import spectral_radius
 from hf_decentral.topology.traffic import count_sent
 
@@ -104,14 +104,16 @@ def test_whoever_hears_another_host_does_so_by_shards(hosts: int, each: int) -> 
 def test_what_has_no_equal_part_in_two_whole_hosts_travels_as_it_is() -> None:
     hosts = (0, 0, 1, 1)
     union = Round.average([(0, 1, 2, 3)], 4)
-    assert set(by_shards(union, hosts)) == {0, 1, 2, 3}
-    assert not by_shards(Round.average([(0, 1), (2, 3)], 4), hosts), "groups inside a host have a collective"
-    assert not by_shards(Round.average([(0, 1, 2)], 4), hosts)
-    assert not by_shards(Round.average([(0, 2), (1, 3)], 4), hosts)
-    assert not by_shards(union, (0, 0, 0, 1))
-    assert not by_shards(Round.average([range(6)], 6), (0, 0, 1, 1, 2, 2)), "three hosts"
+    assert set(assign_shards(union, hosts)) == {0, 1, 2, 3}
+    assert not assign_shards(Round.average([(0, 1), (2, 3)], 4), hosts), (
+        "groups inside a host have a collective"
+    )
+    assert not assign_shards(Round.average([(0, 1, 2)], 4), hosts)
+    assert not assign_shards(Round.average([(0, 2), (1, 3)], 4), hosts)
+    assert not assign_shards(union, (0, 0, 0, 1))
+    assert not assign_shards(Round.average([range(6)], 6), (0, 0, 1, 1, 2, 2)), "three hosts"
     one_way = Round((*[((0, 0.25), (1, 0.25), (2, 0.25), (3, 0.25))] * 2, ((2, 1.0),), ((3, 1.0),)))
-    assert not by_shards(one_way, hosts)
+    assert not assign_shards(one_way, hosts)
 
 
 def test_only_where_the_topology_says_its_hosts() -> None:

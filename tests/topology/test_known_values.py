@@ -80,7 +80,7 @@ def test_what_cannot_be_meant() -> None:
         build("rinng", 4)
     with pytest.raises(TopologyError, match="0 workers"):
         build("ring", 0)
-    with pytest.raises(TopologyError, match="one host number for each of the 4 workers"):
+    with pytest.raises(TopologyError, match="(?s)Hosts.*4 workers"):
         build("aer", 4, [0, 1])
     with pytest.raises(TopologyError, match="2.5 workers"):
         build("ring", 2.5)  # type: ignore[arg-type]

@@ -10,18 +10,18 @@ import torch
 from hf_decentral import decentralize
 from hf_decentral.errors import SettingsError
 from hf_decentral.topology import build, every, spectrum
-from hf_decentral.topology.base import permutation
+from hf_decentral.topology.base import draw_permutation
 from hf_decentral.transport import Memory
 
 
 def test_a_draw_is_this_one_for_ever() -> None:
     """Runs that resume, and hosts with other versions of libraries, must draw what was drawn before."""
-    assert permutation(8, "matching", 0, 3) == [4, 5, 3, 1, 7, 0, 2, 6]
+    assert draw_permutation(8, "matching", 0, 3) == [4, 5, 3, 1, 7, 0, 2, 6]
     assert build("random_matching", 6)(10_001).groups == ((0, 4), (1, 5), (2, 3))
 
 
 def test_all_orders_are_alike_likely() -> None:
-    result = Counter(tuple(permutation(4, seed)) for seed in range(24_000))
+    result = Counter(tuple(draw_permutation(4, seed)) for seed in range(24_000))
     assert len(result) == 24
     # 1,000 each are expected; the standard deviation is 31.
     assert all(850 < count < 1150 for count in result.values())
