@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+_STATE = {"load": "load_state_dict", "state": "state_dict"}
+
 # By "module" or "module:Class", relative to ``hf_decentral``: the new name of each old one.
 RENAMED: dict[str, dict[str, str]] = {
     "engine.all_reduce": {"CodedAllReduce": "QuantizedAllReduce"},
@@ -25,6 +27,9 @@ RENAMED: dict[str, dict[str, str]] = {
         "trains": "exchanges_parameters",
         "unite": "average_parameters",
     },
+    "simulator.asynchronous:Asynchronous": _STATE,
+    "simulator.lockstep:Simulation": _STATE,
+    "simulator.pairs:Pairs": _STATE,
     "files": {"page": "make_console", "plain": "to_jsonable"},
     "trainer.arguments": {"settle": "resolve_arguments"},
     "transport.memory:Memory": {
