@@ -1,6 +1,4 @@
-"""Pictures: a figure without a screen, its colours and labels, and its file. matplotlib is imported when the
-first is made.
-"""
+"""Create, colour, label and save matplotlib figures. matplotlib is imported with the first figure."""
 
 from __future__ import annotations
 
@@ -11,11 +9,11 @@ from typing import Any
 from hf_decentral.errors import SettingsError, not_writable
 
 GREY = "0.8"
-"""Of lines that are there to compare with, and have no label."""
+"""The colour of unlabelled background lines."""
 
 _PALETTE = tuple(f"C{number}" for number in range(10))
-# Ways to stay together as `hf-decentral bench` names them, then algorithms of the simulator.
-_COLOURS = {
+# The variants of `hf-decentral bench`, then algorithms of the simulator.
+_FIXED_COLOURS = {
     "allreduce": "0.3", "ddp": "0.3", "allreduce+int4": "C0", "allreduce+int8": "C9", "ddp_bf16": "0.6",
     "allreduce+bf16": "0.6", "untouched": "C8", "allreduce+int2": "indigo", "allreduce+int1": "C6",
     "one_peer_exponential": "C1", "aer": "C2", "complete": "C3", "ring": "C4", "hierarchical": "C5",
@@ -25,17 +23,17 @@ _COLOURS = {
 
 
 def colours(methods: Iterable[str]) -> dict[str, str]:
-    """A colour for each method: the well-known ones, which come first, have the same one in all pictures."""
+    """Assign a colour to each method; well-known methods come first and keep theirs in all plots."""
     chosen: dict[str, str] = {}
-    for method in sorted(dict.fromkeys(methods), key=lambda method: method not in _COLOURS):
-        own = _COLOURS.get(method) or _COLOURS.get(method.partition("+")[0], "C0")
+    for method in sorted(dict.fromkeys(methods), key=lambda method: method not in _FIXED_COLOURS):
+        own = _FIXED_COLOURS.get(method) or _FIXED_COLOURS.get(method.partition("+")[0], "C0")
         free = [colour for colour in (own, *_PALETTE) if colour not in chosen.values()]
         chosen[method] = free[0] if free else own
     return chosen
 
 
 def figure(width: float, height: float) -> Any:
-    """An empty figure of so many inches.
+    """Return an empty figure of the given size in inches; it needs no display.
 
     Raises:
         SettingsError: matplotlib is not installed.
@@ -52,13 +50,13 @@ def figure(width: float, height: float) -> Any:
 
 
 def label_ends(axes: Any, lines: Iterable[Any], size: float = 9) -> None:
-    """Write the label of each line beside the axes, at the height where it ends, or as near as there is room.
+    """Label each line to the right of the axes, as close as possible to the height where it ends.
 
-    This takes the place of a legend, which would cover something. Call it when the axes have their limits.
+    This replaces a legend, which would cover the curves. Call it after setting the axes' limits.
     """
     import numpy as np
 
-    axes.get_xlim(), axes.get_ylim()  # matplotlib finds the limits when somebody asks
+    axes.get_xlim(), axes.get_ylim()  # matplotlib computes the limits lazily
     ends = []
     for line in lines:
         points = (axes.transData - axes.transAxes).transform(line.get_xydata())
@@ -75,21 +73,21 @@ def label_ends(axes: Any, lines: Iterable[Any], size: float = 9) -> None:
         heights[place] = min(heights[place], highest)
         highest = heights[place] - gap
     for (x, y, line), height in zip(ends, heights, strict=True):
-        look = {"color": line.get_color(), "fontsize": size, "verticalalignment": "center"}
-        line.set(marker="o", markersize=3, markevery=[-1])  # there the curve ends, and a thread begins
-        thread = {"arrowstyle": "-", "relpos": (0, 0.5), "color": line.get_color(), "linewidth": 0.5}
-        thread["linestyle"] = ":"
+        style = {"color": line.get_color(), "fontsize": size, "verticalalignment": "center"}
+        line.set(marker="o", markersize=3, markevery=[-1])  # marks where the leader line starts
+        leader = {"arrowstyle": "-", "relpos": (0, 0.5), "color": line.get_color(), "linewidth": 0.5}
+        leader["linestyle"] = ":"
         where = {"xycoords": "axes fraction", "xytext": (1.03, height), "textcoords": "axes fraction"}
-        axes.annotate(line.get_label(), (x, y), arrowprops=thread, parse_math=False, **where, **look)
+        axes.annotate(line.get_label(), (x, y), arrowprops=leader, parse_math=False, **where, **style)
 
 
 def save(figure: Any, path: Path, kind: str | None = None) -> None:
-    """Write a figure, and make its folder if needed.
+    """Save a figure, creating its folder if needed.
 
     Args:
-        figure: of :func:`figure`.
+        figure: from :func:`figure`.
         path: the file.
-        kind: the format; None: as the ending of the file says.
+        kind: the format; None: inferred from the file's extension.
 
     Raises:
         SettingsError: the file cannot be written.

@@ -1,6 +1,6 @@
-"""The command line: ``hf-decentral VERB``, one verb a module, one call a verb.
+"""The ``hf-decentral VERB`` command line: each module parses one verb's flags and prints its result.
 
-Every verb prints for a person and takes ``--json FILE`` for a program.
+Verbs with a result print a table, and write the same data with ``--json FILE``.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from hf_decentral.errors import DecentralizedError
 
 
 def main() -> None:
-    """Run the command that was typed; an error of this package is told without a traceback."""
-    from hf_decentral.cli.app import build_app  # here: importing the room stays cheap
+    """Run the command in ``sys.argv``; print this package's errors without a traceback."""
+    from hf_decentral.cli.app import build_app  # keeps `import hf_decentral.cli` fast
 
     try:
         build_app(*sys.argv[1:2])()

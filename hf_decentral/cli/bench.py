@@ -1,4 +1,4 @@
-"""``hf-decentral bench``: step time, bytes, waiting and memory of ways to train in parallel."""
+"""``hf-decentral bench``: measure step time, traffic, wait time and memory of data-parallel methods."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import typer
 from typer.core import TyperCommand
 
 from hf_decentral.bench.settings import Benchmark
-from hf_decentral.cli.app import add
+from hf_decentral.cli.app import add_command
 
 
-class Lists(TyperCommand):
-    """Lists may also be typed with blanks between their values: ``--variants ddp aer``."""
+class SpacedListCommand(TyperCommand):
+    """A command that also accepts space-separated lists, as in ``--variants ddp aer``."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """See click."""
+        """Join space-separated values with commas, then parse as usual."""
         words: list[str] = []
         end = args.index("--") if "--" in args else len(args)  # the rest belongs to a script
         for word in args[:end]:
@@ -32,19 +32,19 @@ class Lists(TyperCommand):
 class Bench(Benchmark):
     """Measure step times and compare them with DDP, on slow links, on loopback, or in a launched run.
 
-    Step time, bytes, waiting and memory of ways to train in parallel, in one run, in alternating blocks.
+    Reports step time, bytes sent, wait time and memory. All methods share one run, in alternating blocks.
     Without a launcher the workers are started here, on shaped network namespaces or on loopback; under
     torchrun or accelerate launch the workers of that run are measured.
     """
 
     def run(self) -> None:
-        """Measure, and show the result."""
+        """Run the benchmark and print its results."""
         self.check()
         from hf_decentral.bench.app import main
 
         main(self, sys.argv[1:])
 
 
-def register(app: typer.Typer) -> None:
-    """Add the verb."""
-    add(app, "bench", Bench, cls=Lists)
+def register_command(app: typer.Typer) -> None:
+    """Register ``bench`` with a parser that accepts space-separated lists."""
+    add_command(app, "bench", Bench, cls=SpacedListCommand)

@@ -1,4 +1,4 @@
-"""``hf-decentral calibrate``: measure a cluster and a model on it, for ``plan``."""
+"""``hf-decentral calibrate``: measure a cluster's links and a model's step time, for ``plan``."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from pathlib import Path
 import typer
 
 from hf_decentral.bench.settings import Calibration, Settings
-from hf_decentral.cli.app import add, argument, errors
-from hf_decentral.cli.bench import Lists
+from hf_decentral.cli.app import add_command, errors
+from hf_decentral.cli.bench import SpacedListCommand
+from hf_decentral.config.options import option
 from hf_decentral.errors import LaunchError, SettingsError
 
 
@@ -25,12 +26,14 @@ class Calibrate(Calibration):
     same file if DECENTRAL_WRITE_CLUSTER names one.
     """
 
-    script: list[str] | None = argument(
-        "A training script and its arguments, instead of --model.", None, metavar="[-- SCRIPT ARGS...]"
+    script: list[str] | None = option(
+        "A training script and its arguments, instead of --model.",
+        positional=True,
+        metavar="[-- SCRIPT ARGS...]",
     )
 
     def run(self) -> None:
-        """Measure, and write the result."""
+        """Measure the built-in model or the given script, and write the cluster file."""
         self.check()
         from hf_decentral.bench.app import check_out, main
 
@@ -50,7 +53,7 @@ class Calibrate(Calibration):
         if given:
             raise SettingsError(
                 f"{', '.join(given)} was given with a script",
-                "the script brings the model, and the launcher the workers",
+                "the script defines the model, and the launcher starts the workers",
                 "leave these flags out, or put them after the script if they are its own",
             )
         if int(os.environ.get("WORLD_SIZE") or 1) < 2:
@@ -63,6 +66,6 @@ class Calibrate(Calibration):
             errors.print("--seconds has no effect with a script: a fixed number of its steps is timed.")
 
 
-def register(app: typer.Typer) -> None:
-    """Add the verb."""
-    add(app, "calibrate", Calibrate, cls=Lists)
+def register_command(app: typer.Typer) -> None:
+    """Register ``calibrate`` with a parser that accepts space-separated lists."""
+    add_command(app, "calibrate", Calibrate, cls=SpacedListCommand)

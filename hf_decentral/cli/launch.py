@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import MISSING, dataclass
 
 import typer
 
-from hf_decentral.cli.app import add, argument, flag
+from hf_decentral.cli.app import add_command
+from hf_decentral.config.options import option
 from hf_decentral.launch.addresses import PORT
 from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, Options
 from hf_decentral.launch.settings import parse_assignments
 
-_FIRST = {"rich_help_panel": "On the first machine"}
-_SETTINGS = {"rich_help_panel": "On the first machine: how all workers synchronize"}
-_ANY = {"rich_help_panel": "On any machine"}
+_FIRST_MACHINE_PANEL = {"rich_help_panel": "On the first machine"}
+_SETTINGS_PANEL = {"rich_help_panel": "On the first machine: how all workers synchronize"}
+_ANY_MACHINE_PANEL = {"rich_help_panel": "On any machine"}
 
 
 @dataclass(frozen=True)
@@ -26,47 +27,74 @@ class Launch:
     Nothing is authenticated or encrypted: use a private network or a VPN.
     """
 
-    command: list[str] = argument("The script, then its own arguments.", metavar="SCRIPT")
-    machines: int | None = flag(None, "The number of machines, with this one.", metavar="N", **_FIRST)
-    join: str = flag(
-        "", "Join the first machine.", metavar="HOST:PORT", rich_help_panel="On the other machines"
+    command: list[str] = option(
+        "The script, then its own arguments.", MISSING, positional=True, metavar="SCRIPT"
     )
-    ssh: str = flag("", "Start these machines too; HOST:FOLDER names a folder.", metavar="HOST,...", **_FIRST)
-    ssh_command: str = flag("ssh", "The ssh client, with its flags.", metavar="COMMAND", **_FIRST)
-    elastic: bool = flag(False, "Train on when a machine is lost, and take it back.", **_FIRST)
-    address: str = flag("", "This machine's address on the network to use.", metavar="IP", **_FIRST)
-    port: int | None = flag(
-        None, f"Where to listen; 0 takes a free one. Default: {PORT}.", metavar="PORT", **_FIRST
+    machines: int | None = option(
+        "The number of machines, with this one.", metavar="N", **_FIRST_MACHINE_PANEL
     )
-    allow_different: str = flag(
-        "", "What may differ between machines: versions, script, arguments.", metavar="WHAT,...", **_FIRST
+    join: str = option(
+        "Join the first machine.", "", metavar="HOST:PORT", rich_help_panel="On the other machines"
     )
-    dry_run: bool = flag(False, "Print the equivalent torchrun commands, and start nothing.", **_FIRST)
-    topology: str = flag(
-        "", "allreduce (the default), or for gossip aer, ring, ...", metavar="NAME", **_SETTINGS
-    )
-    averaging: str = flag(
+    ssh: str = option(
+        "Start these machines too; HOST:FOLDER names a folder.",
         "",
+        metavar="HOST,...",
+        **_FIRST_MACHINE_PANEL,
+    )
+    ssh_command: str = option(
+        "The ssh client, with its flags.", "ssh", metavar="COMMAND", **_FIRST_MACHINE_PANEL
+    )
+    elastic: bool = option(
+        "Keep training when a machine is lost, and let it rejoin.", False, **_FIRST_MACHINE_PANEL
+    )
+    address: str = option(
+        "This machine's address on the network to use.", "", metavar="IP", **_FIRST_MACHINE_PANEL
+    )
+    port: int | None = option(
+        f"Port to listen on; 0 picks a free one. Default: {PORT}.", metavar="PORT", **_FIRST_MACHINE_PANEL
+    )
+    allow_different: str = option(
+        "What may differ between machines: versions, script, arguments.",
+        "",
+        metavar="WHAT,...",
+        **_FIRST_MACHINE_PANEL,
+    )
+    dry_run: bool = option(
+        "Print the equivalent torchrun commands, and start nothing.", False, **_FIRST_MACHINE_PANEL
+    )
+    topology: str = option(
+        "allreduce (the default), or for gossip aer, ring, ...", "", metavar="NAME", **_SETTINGS_PANEL
+    )
+    averaging: str = option(
         "plain, bf16, int8, int4, ... Default: int4; plain with a named topology.",
+        "",
         metavar="NAME",
-        **_SETTINGS,
+        **_SETTINGS_PANEL,
     )
-    optim: str = flag(
-        "", "A Trainer's optimizer, if the script has no such flag.", metavar="NAME", **_SETTINGS
+    optim: str = option(
+        "A Trainer's optimizer, if the script has no such flag.", "", metavar="NAME", **_SETTINGS_PANEL
     )
-    set: list[str] | None = flag(None, "Any other setting, as accum=8.", metavar="NAME=VALUE", **_SETTINGS)
-    module: bool = flag(False, "SCRIPT is a module, as after `python -m`.", short="-m", **_ANY)
-    processes: int | None = flag(
-        None, "Workers here. Default: one for each GPU, or one.", metavar="N", **_ANY
+    set: list[str] | None = option("Any other setting, as accum=8.", metavar="NAME=VALUE", **_SETTINGS_PANEL)
+    module: bool = option(
+        "SCRIPT is a module, as after `python -m`.", False, short="-m", **_ANY_MACHINE_PANEL
     )
-    join_timeout: float = flag(
-        JOIN_SECONDS, "How long to wait for other machines.", metavar="SECONDS", **_ANY
+    processes: int | None = option(
+        "Workers here. Default: one for each GPU, or one.", metavar="N", **_ANY_MACHINE_PANEL
     )
-    save_timeout: float = flag(
-        SAVE_SECONDS, "How long workers may take to save after a signal.", metavar="SECONDS", **_ANY
+    join_timeout: float = option(
+        "How long to wait for other machines.", JOIN_SECONDS, metavar="SECONDS", **_ANY_MACHINE_PANEL
     )
-    max_restarts: int = flag(RESTARTS, "With --elastic, restarts of failed workers.", metavar="N", **_ANY)
-    attached: bool = flag(False, "Started by the first machine through ssh.", hidden=True)
+    save_timeout: float = option(
+        "How long workers may take to save after a signal.",
+        SAVE_SECONDS,
+        metavar="SECONDS",
+        **_ANY_MACHINE_PANEL,
+    )
+    max_restarts: int = option(
+        "With --elastic, restarts of failed workers.", RESTARTS, metavar="N", **_ANY_MACHINE_PANEL
+    )
+    attached: bool = option("Started by the first machine through ssh.", False, hidden=True)
 
     def run(self) -> None:
         """Launch, and exit with the run's status."""
@@ -80,6 +108,6 @@ class Launch:
         raise typer.Exit(launch(Options(**flags)))
 
 
-def register(app: typer.Typer) -> None:
-    """Add the command, which reads no flag after the script's name."""
-    add(app, "launch", Launch, context_settings={"allow_interspersed_args": False})
+def register_command(app: typer.Typer) -> None:
+    """Register ``launch``; flags after the script's name belong to the script."""
+    add_command(app, "launch", Launch, context_settings={"allow_interspersed_args": False})

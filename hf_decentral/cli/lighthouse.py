@@ -6,7 +6,8 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from hf_decentral.cli.app import console, errors, flag
+from hf_decentral.cli.app import console, errors
+from hf_decentral.config.options import option
 from hf_decentral.elastic.lighthouse import serve
 from hf_decentral.errors import out_of_range
 from hf_decentral.files import write_json
@@ -15,17 +16,17 @@ from hf_decentral.network import LIGHTHOUSE_PORT
 
 @dataclass(frozen=True)
 class Lighthouse:
-    """Run the coordinator with which training survives lost hosts.
+    """Run the coordinator that lets training survive lost hosts.
 
     It serves one run, keeps nothing on disk, and can be restarted at any time. It has no authentication or
     encryption: use a private network or a VPN tunnel.
     """
 
-    bind: str = flag(
-        f"127.0.0.1:{LIGHTHOUSE_PORT}", "Where to listen; port 0 takes a free one.", metavar="HOST:PORT"
+    bind: str = option(
+        "Address to listen on; port 0 picks a free one.", f"127.0.0.1:{LIGHTHOUSE_PORT}", metavar="HOST:PORT"
     )
-    heartbeat_timeout: float = flag(1.0, "Seconds of silence after which a new group forms without a host.")
-    json: Path | None = flag(None, "Write the address there as JSON.")
+    heartbeat_timeout: float = option("Seconds of silence after which a new group forms without a host.", 1.0)
+    json: Path | None = option("Write the address to this JSON file.")
 
     def run(self) -> None:
         """Serve until interrupted."""
@@ -35,7 +36,9 @@ class Lighthouse:
             )
         with serve(self.bind, self.heartbeat_timeout) as address:
             if not address.startswith(("127.", "[::1]", "localhost:")):
-                errors.out("Whoever reaches this address can join the run, and read and replace its weights.")
+                errors.out(
+                    "Anyone who reaches this address can join the run, and read and replace its weights."
+                )
             reachable = address.replace("[::]", "0.0.0.0")
             if reachable.startswith("0.0.0.0:"):
                 reachable = reachable.replace("0.0.0.0", "THIS_HOST")

@@ -1,11 +1,11 @@
-"""``hf-decentral report``: finished runs side by side."""
+"""``hf-decentral report``: compare finished runs in a table."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import MISSING, dataclass
 from pathlib import Path
 
-from hf_decentral.cli.app import argument, flag
+from hf_decentral.config.options import option
 from hf_decentral.experiments.compare import compare, time_to_loss, verdict
 from hf_decentral.experiments.plots import plot
 from hf_decentral.experiments.report import load
@@ -21,9 +21,11 @@ __all__ = ["Finished", "Report", "compare", "plot", "read_run", "table", "time_t
 class Report:
     """Compare finished GPT-2 or translation runs with the first one: quality, time and bytes."""
 
-    folders: list[Path] = argument("Run folders, the baseline first; or the folder of a reproduce or demo.")
-    png: Path | None = flag(None, "Draw the runs into this picture.")
-    json: Path | None = flag(None, "Write the result there as JSON.")
+    folders: list[Path] = option(
+        "Run folders, the baseline first; or the folder of a reproduce or demo.", MISSING, positional=True
+    )
+    png: Path | None = option("Plot the runs to this file.")
+    json: Path | None = option("Write the result to this JSON file.")
 
     def run(self) -> None:
         """Read the runs and show them side by side."""

@@ -1,4 +1,4 @@
-"""``hf-decentral simulate``: algorithms beside each other, with up to thousands of workers in one process."""
+"""``hf-decentral simulate``: compare algorithms with up to thousands of workers in one process."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any
 
 from hf_decentral import files
 from hf_decentral.cli.app import errors
-from hf_decentral.cli.simulation import Simulation
 from hf_decentral.errors import LaunchError
+from hf_decentral.simulator.sweep_settings import SweepSettings
 
 
 @dataclass(frozen=True)
-class Simulate(Simulation):
-    """Compare algorithms: every one on every topology, for every number of workers, skew and seed.
+class Simulate(SweepSettings):
+    """Compare algorithms on every combination of topology, number of workers, skew and seed.
 
     All workers of a run are simulated in this process, by the code that trains on real machines. The
     results are a table, plots in FOLDER (loss, consensus distance and accuracy over steps, over the bytes
@@ -27,7 +27,7 @@ class Simulate(Simulation):
 
     hf-decentral simulate --algorithms dadam,accumadam --topology ring,aer,complete --workers 8,64 --seeds 3
 
-    All algorithms, with samples shared out at random and by label, a panel each:
+    All algorithms, with samples split at random and by label, in one panel each:
 
     hf-decentral simulate --problem mnist-mlp --algorithms all --workers 16 --seeds 3 --skew iid,0.1
 
@@ -42,19 +42,19 @@ class Simulate(Simulation):
     """
 
     def run(self) -> None:
-        """Make all runs of a simulation and show the results."""
+        """Run the sweep, print its tables and write its plots."""
         self.check()
         if self.json is not None:
             files.check_writable(self.json)
-        from hf_decentral.cli.runs import Runner, Store
+        from hf_decentral.simulator.sweep import RunStore, SweepRunner
 
-        store = Store(self.output_dir)
-        for sentence in self.without_effect():
-            errors.print(sentence, markup=False, soft_wrap=True)
+        store = RunStore(self.output_dir)
+        for warning in self.list_ignored_flags():
+            errors.print(warning, markup=False, soft_wrap=True)
         try:
-            runs, refused = Runner(self, store).run()
+            runs, refused = SweepRunner(self, store).run()
         except KeyboardInterrupt:
-            stopped = f"stopped; what has ended is kept in {self.output_dir}; --resume goes on from there"
+            stopped = f"interrupted; finished runs are in {self.output_dir}; continue with --resume"
             errors.print(stopped, markup=False, soft_wrap=True)
             raise
         if self.json is not None:
@@ -62,27 +62,29 @@ class Simulate(Simulation):
             files.write_json(
                 self.json, files.to_jsonable({"runs": runs, "refused": refused, "settings": settings})
             )
-        self._show(runs, refused)
+        self._print_results(runs, refused)
         if not runs:
             raise LaunchError(
-                f"none of the runs could be made, {len(refused)} were refused",
-                "expected one combination at least that can run; the table above says what each one lacks",
-                "mend what it names: other workers, another topology, or a method that the algorithm takes",
+                f"no combination could run; {len(refused)} were refused",
+                "expected at least one that can run; the table above gives the reason for each",
+                "change the workers, the topology or the averaging method accordingly",
             )
 
-    def _show(self, runs: list[dict[str, Any]], refused: list[dict[str, Any]]) -> None:
-        from hf_decentral.cli import curves
+    def _print_results(self, runs: list[dict[str, Any]], refused: list[dict[str, Any]]) -> None:
+        from hf_decentral.simulator import plots, tables
 
-        page, seeds = files.make_console(), self.seed_numbers
+        console, seeds = files.make_console(), self.seed_numbers
         if runs:
             over = (
                 f"mean of {len(seeds)} seeds ± standard deviation" if len(seeds) > 1 else f"seed {seeds[0]}"
             )
-            page.print(curves.table(runs, f"{self.title}, {self.steps:,} steps, {over}", len(seeds)))
+            console.print(
+                tables.build_results_table(runs, f"{self.title}, {self.steps:,} steps, {over}", len(seeds))
+            )
         if refused:
-            page.print(curves.refusals(refused))
+            console.print(tables.build_failures_table(refused))
         if runs and find_spec("matplotlib"):
-            pictures = curves.draw(runs, self.output_dir, self.title, len(seeds))
-            page.print(f"plots: {', '.join(map(str, pictures))}", markup=False, soft_wrap=True)
-        elif runs:  # the runs are what took the time: do not lose them for a picture
-            page.print("no plots: pip install 'hf-decentral[report]' brings matplotlib", markup=False)
+            paths = plots.plot_runs(runs, self.output_dir, self.title, len(seeds))
+            console.print(f"plots: {', '.join(map(str, paths))}", markup=False, soft_wrap=True)
+        elif runs:  # a missing matplotlib must not fail a finished sweep
+            console.print("no plots: pip install 'hf-decentral[report]' installs matplotlib", markup=False)

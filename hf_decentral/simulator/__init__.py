@@ -1,4 +1,4 @@
-"""Thousands of workers in one process: the same optimizers, averages and rounds as on real ones."""
+"""Simulate thousands of workers in one process, with the optimizers and topologies of real training."""
 
 from __future__ import annotations
 

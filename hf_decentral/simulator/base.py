@@ -1,4 +1,4 @@
-"""What is trained: a model, a loss and data, with the hashes by which a checkpoint knows them."""
+"""Define a training problem (model, loss and data), and the hashes that tie a checkpoint to it."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ Data = tuple[Tensor, Tensor]
 
 @dataclass(frozen=True)
 class Problem:
-    """A model, which may be any torch module, a loss and data.
+    """A problem to train in the simulator: any torch module, a loss function and data.
 
     Attributes:
-        name: what it is called in tables.
-        model: its parameters are where every worker begins. Buffers must not change in a forward pass.
-        loss: ``loss(model(inputs), targets)`` is the mean over a batch, a tensor without axes.
-        train: ``N`` samples, which the workers share out.
+        name: the name shown in tables.
+        model: every worker starts from its parameters. Buffers must not change in a forward pass.
+        loss: ``loss(model(inputs), targets)`` is the mean over a batch, as a scalar tensor.
+        train: ``N`` samples, which are split among the workers.
         valid: samples on which the mean of the workers is evaluated.
-        batch: samples of each worker in each step.
-        optimum: the smallest validation loss, where it is known.
-        groups: ``[N]``, the kind of each training sample as a whole number, by which shards are skewed; None:
-            the class where targets are classes, else tenths of the data by target or position.
+        batch: samples per worker and step.
+        optimum: the smallest validation loss, if it is known.
+        groups: ``[N]``, an integer group for each training sample, by which shards are skewed. None: the
+            class for classification, else deciles of the data by target or position.
 
     Raises:
         DataError: there are no data, or not one target for each input.
@@ -66,48 +66,51 @@ class Problem:
 
     @cached_property
     def data_fingerprint(self) -> str:
-        """A hash of the training and validation data, by which a run knows its checkpoint."""
+        """A hash of the training and validation data, to detect a checkpoint of other data."""
         groups = () if self.groups is None else (self.groups,)
-        return fingerprint((*self.train, *self.valid, *groups))
+        return hash_tensors((*self.train, *self.valid, *groups))
 
     @property
     def classifies(self) -> bool:
-        """Whether targets are whole numbers, so that outputs can be right or wrong."""
+        """Whether the targets are integers, so that an accuracy can be computed."""
         targets = self.train[1]
         return not (targets.is_floating_point() or targets.is_complex())
 
 
-_BYTES = 1 << 26  # copied at once
+_HASH_CHUNK_BYTES = 1 << 26  # copied at once
 
 
-def fingerprint(tensors: Iterable[Tensor], about: object = "") -> str:
-    """A hash of types, shapes and numbers, and of how an object is printed."""
-    digest = hashlib.sha256(printed(about).encode())
+def hash_tensors(tensors: Iterable[Tensor], about: object = "") -> str:
+    """Return a hash of the tensors' dtypes, shapes and values, and of the text of ``about``."""
+    digest = hashlib.sha256(describe_object(about).encode())
     for tensor in tensors:
         digest.update(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
-        # Some rows at a time: data may be overlapping views, which are small only until they are copied.
-        rows = max(1, _BYTES * max(1, len(tensor)) // max(1, tensor.nbytes)) if tensor.ndim else 1
+        # Hash in chunks: the data may be overlapping views, which become large when copied.
+        rows = max(1, _HASH_CHUNK_BYTES * max(1, len(tensor)) // max(1, tensor.nbytes)) if tensor.ndim else 1
         for part in torch.split(tensor.detach(), rows) if tensor.ndim else (tensor.detach(),):
             digest.update(part.cpu().contiguous().flatten().view(torch.uint8).numpy().data)
     return digest.hexdigest()[:12]
 
 
-def printed(about: object) -> str:
-    """An object as Python prints it, without its address in memory, so that it is the same in each process; a
-    function with its code."""
+def describe_object(about: object) -> str:
+    """Return an object's text without memory addresses; for a function, include its bytecode.
+
+    Checkpoints store this for the loss and the model. Renaming a built-in loss, a model's class or its
+    submodules, or editing a loss's docstring, therefore invalidates them.
+    """
     code = getattr(about, "__code__", None)
     body = "" if code is None else f" {code.co_code.hex()} {code.co_names} {code.co_consts}"
     return re.sub(r" at 0x[0-9a-fA-F]+", "", f"{about}{body}")
 
 
-def cause(error: Exception) -> str:
-    """The first line of an error."""
+def get_first_line(error: Exception) -> str:
+    """Return the first line of an error's message, or its type if the message is empty."""
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
 @contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """A context in which torch draws by a seed; the state outside stays."""
+def seed_torch(seed: int) -> Iterator[None]:
+    """Seed torch's CPU generator inside the context, and restore its state afterwards."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         yield

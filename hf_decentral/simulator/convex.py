@@ -1,4 +1,4 @@
-"""Convex problems on drawn data: logistic regression, and quadratics whose optimum is known."""
+"""Convex problems on synthetic data: logistic regression, and quadratics with a known optimum."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from hf_decentral.errors import out_of_range
 from hf_decentral.simulator.base import Problem
 
 DIRECTIONS, GROUPS = 8, 10  # of the samples of quadratics
-# Every number of workers that divides it gets shards of one size, and so the optimum of all samples; among
-# them 8, 16, 25, 64 and 1,000.
+# Divisible by 8, 16, 25, 64 and 1,000 workers: equal shards keep the optimum of the whole data set.
 SAMPLES = 8000
 
 
-def logistic(
+def build_logistic(
     dim: int = 32,
     seed: int = 0,
     *,
@@ -26,13 +25,13 @@ def logistic(
     batch: int = 16,
     dtype: torch.dtype = torch.float32,
 ) -> Problem:
-    """Multinomial logistic regression: points around a center for each class, with unit variance.
+    """Build a multinomial logistic regression on unit-variance points around one center per class.
 
     Args:
         dim: number of features; the model has ``(dim + 1) * classes`` parameters.
         samples, valid: number of samples for training and for validation.
         separation: root mean square distance of the centers from zero; the classes overlap.
-        batch: samples of each worker in each step.
+        batch: samples per worker and step.
 
     Raises:
         SettingsError: a number out of its range.
@@ -40,10 +39,10 @@ def logistic(
     for name, value, least in (("dim", dim, 1), ("classes", classes, 2), ("samples", samples, 1)):
         if value < least:
             raise out_of_range(name, value, f"a whole number, {least} or more", "raise it")
-    draw = torch.Generator().manual_seed(seed)
-    centers = torch.randn(classes, dim, generator=draw, dtype=torch.float64) * separation / dim**0.5
-    targets = torch.randint(0, classes, (samples + valid,), generator=draw)
-    noise = torch.randn(samples + valid, dim, generator=draw, dtype=torch.float64)
+    generator = torch.Generator().manual_seed(seed)
+    centers = torch.randn(classes, dim, generator=generator, dtype=torch.float64) * separation / dim**0.5
+    targets = torch.randint(0, classes, (samples + valid,), generator=generator)
+    noise = torch.randn(samples + valid, dim, generator=generator, dtype=torch.float64)
     inputs = (centers[targets] + noise).to(dtype)
     model = nn.Linear(dim, classes, dtype=dtype)
     nn.init.zeros_(model.weight)
@@ -59,13 +58,13 @@ def logistic(
 
 
 class Diagonal(nn.Module):
-    """``sqrt(a) * (x - z B)`` for samples ``z``: half its square is a quadratic with the curvatures ``a``.
+    """A model whose output ``sqrt(a) * (x - z B)``, squared and halved, is a quadratic with curvature ``a``.
 
-    The targets ``z B`` of all samples lie in a space of few directions, so that a sample is a few numbers and
-    ``N`` samples of a million parameters need no gigabytes.
+    The targets ``z B`` of samples ``z`` lie in a low-dimensional subspace, so a sample is only a few values
+    and the data stay small even for a million parameters.
 
     Args:
-        start: ``x`` at the beginning, ``[dim]``.
+        start: the initial ``x``, ``[dim]``.
         basis: ``B``, ``[directions, dim]``.
         curvature: ``a``, ``[dim]``.
     """
@@ -80,16 +79,17 @@ class Diagonal(nn.Module):
         self.register_buffer("root", curvature.sqrt())
 
     def forward(self, samples: Tensor) -> Tensor:
-        """``[batch, directions]`` to ``[batch, dim]``."""
+        """Map samples ``[batch, directions]`` to residuals ``[batch, dim]``."""
         return (self.x - samples @ self.basis) * self.root
 
 
+# Checkpoints store this function's name and docstring; see `describe_object`.
 def weighted(outputs: Tensor, weights: Tensor) -> Tensor:
     """``mean_i w_i ||outputs_i||^2 / 2``: sample ``i`` has the curvature of the model times ``w_i``."""
     return 0.5 * (outputs.square().sum(-1) * weights).mean()
 
 
-def quadratic(
+def build_quadratic(
     dim: int = 100,
     seed: int = 0,
     *,
@@ -101,7 +101,7 @@ def quadratic(
     batch: int = 1,
     dtype: torch.dtype = torch.float32,
 ) -> Problem:
-    """``f(x) = mean_i w_i sum_d a_d (x_d - t_id)^2 / 2`` over the samples ``i``.
+    """Build the quadratic ``f(x) = mean_i w_i sum_d a_d (x_d - t_id)^2 / 2`` over samples ``i``.
 
     Its minimum is at the weighted mean of the targets ``t_i``. Samples come from :data:`GROUPS` groups, in
     which workers with skewed shards differ.
@@ -112,7 +112,7 @@ def quadratic(
         spread, noise: standard deviation of the groups' targets, and of the samples' within a group.
         unequal: largest over smallest weight ``w_i`` of the groups. With 1, all workers have the same
             curvature, and their mean does not depend on the topology.
-        batch: samples of each worker in each step.
+        batch: samples per worker and step.
 
     Raises:
         SettingsError: a number out of its range.
@@ -120,32 +120,32 @@ def quadratic(
     for name, value in (("dim", dim), ("samples", samples), ("condition", condition), ("unequal", unequal)):
         if not value >= 1:
             raise out_of_range(name, value, "1 or more", "raise it")
-    draw = torch.Generator().manual_seed(seed)
-    basis = torch.randn(DIRECTIONS, dim, generator=draw, dtype=torch.float64) / DIRECTIONS**0.5
+    generator = torch.Generator().manual_seed(seed)
+    basis = torch.randn(DIRECTIONS, dim, generator=generator, dtype=torch.float64) / DIRECTIONS**0.5
     groups = torch.arange(samples) * GROUPS // samples
-    centers = spread * torch.randn(GROUPS, DIRECTIONS, generator=draw, dtype=torch.float64)
-    z = centers[groups] + noise * torch.randn(samples, DIRECTIONS, generator=draw, dtype=torch.float64)
+    centers = spread * torch.randn(GROUPS, DIRECTIONS, generator=generator, dtype=torch.float64)
+    z = centers[groups] + noise * torch.randn(samples, DIRECTIONS, generator=generator, dtype=torch.float64)
     weights = (unequal ** torch.linspace(-0.5, 0.5, GROUPS, dtype=torch.float64))[groups]
     start = torch.randn(dim, generator=torch.Generator().manual_seed(seed + 1), dtype=torch.float64)
     curvature = torch.logspace(0, 1, dim, base=1 / condition, dtype=torch.float64)
-    valid, optimum = _summary(z, weights, basis, curvature)
+    valid, optimum = _compress_samples(z, weights, basis, curvature)
     model = Diagonal(start.to(dtype), basis.to(dtype), curvature.to(dtype))
     train, valid = ((points.to(dtype), own.to(dtype)) for points, own in ((z, weights), valid))
     return Problem("quadratic", model, weighted, train, valid, batch, optimum, groups)
 
 
-def _summary(
+def _compress_samples(
     z: Tensor, weights: Tensor, basis: Tensor, curvature: Tensor
 ) -> tuple[tuple[Tensor, Tensor], float]:
-    """A few samples with the same ``f(x)`` for every ``x`` as all, and the minimum of it.
+    """Return a few samples that give the same ``f(x)`` as all for every ``x``, and the minimum of ``f``.
 
-    ``f`` depends on the samples through their weighted mean and covariance alone, which two points on each
-    principal axis have too.
+    ``f`` depends only on the samples' weighted mean and covariance, which two points on each principal axis
+    reproduce.
     """
     share = weights / weights.sum()
     mean = share @ z
-    away = z - mean
-    values, axes = torch.linalg.eigh(away.T @ (share[:, None] * away))
+    centered = z - mean
+    values, axes = torch.linalg.eigh(centered.T @ (share[:, None] * centered))
     steps = (len(values) * values.clamp(min=0)).sqrt()[:, None] * axes.T
     points = torch.cat([mean + steps, mean - steps])
     level = weights.mean()

@@ -22,7 +22,7 @@ class DeadlineCluster(Cluster):
         """Return each worker's compute time, at most the deadline."""
         return np.minimum(super().seconds(workers, step, seed), self.deadline)
 
-    def finished(self, setup: Setup, step: int) -> list[int]:
+    def count_finished_samples(self, setup: Setup, step: int) -> list[int]:
         """Return how many samples of its batch each worker finishes."""
         shares = np.minimum(1, self.deadline / super().seconds(setup.workers, step, setup.seed))
         return [int(share * setup.batch + 1e-9) for share in shares]  # 0.1 / 0.3 of 3 samples is one

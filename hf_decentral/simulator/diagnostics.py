@@ -1,4 +1,4 @@
-"""What the spread of the workers does to their mean; see docs/algorithms/spread.md."""
+"""Measure how the workers' disagreement affects their mean; see docs/algorithms/spread.md."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ from torch import Tensor
 from hf_decentral.simulator.gradients import Gradients
 
 
-def measure(gradients: Gradients, x: Mapping[str, Tensor], own: Tensor, lr: float) -> dict[str, float | None]:
+def measure_diagnostics(
+    gradients: Gradients, x: Mapping[str, Tensor], own: Tensor, lr: float
+) -> dict[str, float | None]:
     """Return the diagnostics of a ``Point``, for parameters ``[K, *shape]`` and samples ``[K, batch]``."""
 
     def mean_at(scale: float, samples: Tensor) -> tuple[float, Tensor]:
         # The same seed in every call, so that dropout cancels in the differences.
         params = {name: p.mean(0).lerp(p, scale) for name, p in x.items()}
-        losses, grads, _ = gradients.at(params, samples, ())
+        losses, grads, _ = gradients.compute_at(params, samples, ())
         return float(losses.double().mean()), torch.cat([g.mean(0).flatten() for g in grads.values()])
 
     drawn = torch.randperm(own.numel(), generator=torch.Generator().manual_seed(0))[: own.shape[1]]

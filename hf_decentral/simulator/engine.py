@@ -1,4 +1,4 @@
-"""The one call that simulates a run: its settings, its steps and measurements, and where it goes on."""
+"""Provide :func:`simulate`, which checks a run's settings, takes its steps, measures and checkpoints it."""
 
 from __future__ import annotations
 
@@ -17,24 +17,25 @@ from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import problems
 from hf_decentral.simulator.asynchronous import Asynchronous
-from hf_decentral.simulator.base import Problem, fingerprint, printed
+from hf_decentral.simulator.base import Problem, describe_object, hash_tensors
 from hf_decentral.simulator.deadline import with_deadline
-from hf_decentral.simulator.diagnostics import measure
+from hf_decentral.simulator.diagnostics import measure_diagnostics
 from hf_decentral.simulator.lockstep import Simulation
+from hf_decentral.simulator.members import Members
 from hf_decentral.simulator.results import Point, Run, Setup
-from hf_decentral.simulator.save import Checkpoint, patient
-from hf_decentral.timing import Cluster, Members
+from hf_decentral.simulator.save import Checkpoint, defer_interrupt
+from hf_decentral.timing import Cluster
 from hf_decentral.topology.base import Topology
 
-POINTS = 50
-"""Measurements of a run, where nobody says otherwise."""
+DEFAULT_POINTS = 50
+"""Measurements per run, unless ``record`` is given."""
 
 NAN = ("stop", "skip")
 Times = Mapping[int, float] | None
 
 
 class Changes(TypedDict, total=False):
-    """Settings that replace the algorithm's own; None leaves them."""
+    """Overrides of an algorithm's settings; None keeps the algorithm's own."""
 
     lr: float | None
     averaging: str | None
@@ -64,37 +65,37 @@ def simulate(
     diagnostics: bool = False,
     **changes: Unpack[Changes],
 ) -> Run:
-    """Train with many workers in this process, by the code that trains on many machines; see :class:`Run`.
+    """Train with many workers in this process, using the code of real training; return a :class:`Run`.
 
     Args:
-        problem, algorithm, topology: names, or your own; some algorithms have rounds of their own.
+        problem, algorithm, topology: names or objects; some algorithms have their own topology.
         seed: of shards and batches, and of a problem or a random topology given by name.
-        skew: alpha of Dirichlet-skewed shards (0.1 is strong); None: random parts.
-        workers, steps, batch: how many of each; ``batch`` is per worker, by default the problem's.
-        nan: ``"stop"`` where a worker's gradient is not finite, or ``"skip"`` the local step of that worker.
-        record: steps between two measurements; None: :data:`POINTS` in all.
+        skew: alpha of Dirichlet-skewed shards (0.1 is strong); None: an IID split.
+        batch: samples per worker and step; None: the problem's.
+        nan: ``"stop"`` if a worker's gradient is not finite, or ``"skip"`` the local step of that worker.
+        record: steps between two measurements; None: :data:`DEFAULT_POINTS` in all.
         cluster, deadline: compute times, links and hosts; the seconds after which a batch is cut short.
         deaths, joins: when a worker leaves or joins: in steps, or in seconds if there is no global step.
-        progress: called with the number of steps taken, after each.
-        save: a checkpoint, from which the same call goes on after a stop.
+        progress: called with the number of steps taken, after each step.
+        save: a checkpoint file; the same call resumes from it after an interruption.
         diagnostics: also record sharpness and the effective learning rate; see :class:`Point`.
-        changes: ``lr``, ``averaging``, ``order``, ``period``, ``delay`` in the place of the algorithm's.
+        changes: ``lr``, ``averaging``, ``order``, ``period``, ``delay``, which override the algorithm's.
 
     Raises:
-        DecentralizedError: bad arguments, numbers that are not finite, or an unusable checkpoint.
+        DecentralizedError: bad arguments, non-finite gradients, or an unusable checkpoint.
     """
     problem = problems.build(problem, seed=seed) if isinstance(problem, str) else problem
     size = problem.batch if batch is None else batch
-    every = max(1, steps // POINTS) if record is None else record
-    _check({"workers": workers, "steps": steps, "batch": size, "record": every}, seed, nan)
-    algorithm = _algorithm(algorithm, changes)
-    members = _members(deaths, joins, workers, steps, algorithm)
+    every = max(1, steps // DEFAULT_POINTS) if record is None else record
+    _check_arguments({"workers": workers, "steps": steps, "batch": size, "record": every}, seed, nan)
+    algorithm = _build_algorithm(algorithm, changes)
+    members = _build_members(deaths, joins, workers, steps, algorithm)
     hosts, skip = None if cluster is None else cluster.hosts, nan == "skip"
     setup = Setup(problem, algorithm, topology, workers, size, seed, skew, skip, hosts, members, diagnostics)
-    return _run(setup, with_deadline(cluster, deadline, setup), steps, every, progress, save)
+    return _run_simulation(setup, with_deadline(cluster, deadline, setup), steps, every, progress, save)
 
 
-def _run(
+def _run_simulation(
     setup: Setup,
     cluster: Cluster | None,
     steps: int,
@@ -102,7 +103,8 @@ def _run(
     progress: Callable[[int], None] | None,
     save: Path | None,
 ) -> Run:
-    checkpoint = None if save is None else Checkpoint(save, _about(setup, steps, record, cluster))
+    """Run the simulation, resuming from ``save`` if that file exists."""
+    checkpoint = None if save is None else Checkpoint(save, _describe_run(setup, steps, record, cluster))
     state = None if checkpoint is None else checkpoint.load()
     if state is not None and "run" in state:
         return Run(**{**state["run"], "points": tuple(Point(**point) for point in state["run"]["points"])})
@@ -110,11 +112,13 @@ def _run(
     simulation = kind(setup, None if state is None else state["simulation"]["chunk"], cluster)
     points: list[Point] = []
     if state is not None:
-        # The clock stood beside the simulation before version 0.2.
-        simulation.load({"clock": state.get("clock"), **state["simulation"]})
+        # Before version 0.2, checkpoints stored the clock at the top level.
+        simulation.load_state_dict({"clock": state.get("clock"), **state["simulation"]})
         points = [Point(**point) for point in state["points"]]
         del state
-    seconds = _train(simulation, _steps(simulation, steps, record, points), points, progress, checkpoint)
+    seconds = _run_steps(
+        simulation, _iterate_steps(simulation, steps, record, points), points, progress, checkpoint
+    )
     run = Run(
         problem=setup.problem.name,
         algorithm=str(setup.algorithm),
@@ -134,40 +138,40 @@ def _run(
     return run
 
 
-def _train(
+def _run_steps(
     simulation: Simulation | Asynchronous,
     taken: Iterator[float],
     points: list[Point],
     progress: Callable[[int], None] | None,
     checkpoint: Checkpoint | None,
 ) -> list[float]:
-    """Take all steps that are left; the seconds of each. After Ctrl-C, what was reached is written first."""
+    """Take the remaining steps and return their durations; on Ctrl-C, write a checkpoint first."""
 
     def write() -> None:
         if checkpoint is not None:
-            checkpoint.write({"simulation": simulation.state(), "points": [*map(asdict, points)]})
+            checkpoint.write({"simulation": simulation.state_dict(), "points": [*map(asdict, points)]})
 
-    seconds, at_once = [], nullcontext[Callable[[], None]](lambda: None)
+    seconds, immediate = [], nullcontext[Callable[[], None]](lambda: None)
     try:
-        with at_once if checkpoint is None else patient() as answer:
-            for own in taken:
-                seconds.append(own)
+        with immediate if checkpoint is None else defer_interrupt() as raise_if_interrupted:
+            for duration in taken:
+                seconds.append(duration)
                 if progress is not None:
                     progress(simulation.done)
                 if checkpoint is not None and checkpoint.due:
                     write()
-                answer()
+                raise_if_interrupted()
     except KeyboardInterrupt:
-        if simulation.whole:
+        if simulation.between_steps:
             write()
         raise
     return seconds
 
 
-def _steps(
+def _iterate_steps(
     simulation: Simulation | Asynchronous, steps: int, record: int, points: list[Point]
 ) -> Iterator[float]:
-    """Take a step at a time, and measure between them; the seconds of each, without measurements."""
+    """Take one step at a time and yield its duration; append a measurement every ``record`` steps."""
     while True:
         begun = perf_counter()
         train_loss = simulation.compute()
@@ -176,10 +180,10 @@ def _steps(
         # A run that was stopped after a measurement has it already.
         if (step % record == 0 or step == steps) and not (points and points[-1].step == step):
             loss, accuracy = simulation.evaluate()
-            # The distance first: it waits for what is on the wire, whose bytes are then known.
+            # The distance first: it waits for the messages in flight, whose bytes are then known.
             distance = simulation.distance()
             sent, clock = simulation.sent_bytes, simulation.seconds
-            extra = _diagnostics(simulation) if simulation.setup.diagnostics else {}
+            extra = _measure_present_workers(simulation) if simulation.setup.diagnostics else {}
             points.append(Point(step, train_loss, loss, accuracy, distance, sent, clock, **extra))
         if step == steps:
             return
@@ -188,14 +192,16 @@ def _steps(
         yield computed + perf_counter() - begun
 
 
-def _diagnostics(simulation: Simulation | Asynchronous) -> dict[str, float | None]:
+def _measure_present_workers(simulation: Simulation | Asynchronous) -> dict[str, float | None]:
     setup, gradients = simulation.setup, simulation.gradients
     present = sorted(set(range(setup.workers)) - simulation.absent)
     x = {name: p.detach()[present] for name, p in simulation.params.items()}
-    return measure(gradients, x, gradients.samples(simulation.done)[present], setup.algorithm.lr)
+    return measure_diagnostics(
+        gradients, x, gradients.draw_samples(simulation.done)[present], setup.algorithm.lr
+    )
 
 
-def _algorithm(given: str | Algorithm, changes: Changes) -> Algorithm:
+def _build_algorithm(given: str | Algorithm, changes: Changes) -> Algorithm:
     if unknown := changes.keys() - Changes.__annotations__.keys():
         raise unknown_name("setting of an algorithm", min(unknown), Changes.__annotations__)
     algorithm = algorithms.build(given) if isinstance(given, str) else given
@@ -208,17 +214,19 @@ def _algorithm(given: str | Algorithm, changes: Changes) -> Algorithm:
     return algorithm if lr is None else replace(algorithm, lr=lr)
 
 
-def _check(counts: dict[str, int], seed: int, nan: str) -> None:
+def _check_arguments(counts: dict[str, int], seed: int, nan: str) -> None:
     for name, value in {**counts, "seed": seed}.items():
         least = 0 if name == "seed" else 1
         if not isinstance(value, int) or value < least:
             raise out_of_range(name, value, f"a whole number, {least} or more", "correct it")
     if nan not in NAN:
-        raise unknown_name("answer to NaN", nan, NAN)
+        raise unknown_name("NaN policy", nan, NAN)
 
 
-def _members(deaths: Times, joins: Times, workers: int, steps: int, algorithm: Algorithm) -> Members | None:
-    """Who takes part when; None: all do."""
+def _build_members(
+    deaths: Times, joins: Times, workers: int, steps: int, algorithm: Algorithm
+) -> Members | None:
+    """Return the schedule of deaths and joins, or None if there are none."""
     if not deaths and not joins:
         return None
     members = Members(workers, deaths or {}, joins or {})
@@ -231,14 +239,14 @@ def _members(deaths: Times, joins: Times, workers: int, steps: int, algorithm: A
     return members
 
 
-def _about(setup: Setup, steps: int, record: int, cluster: Cluster | None) -> dict[str, Any]:
-    """What determines a run, as plain names and numbers."""
+def _describe_run(setup: Setup, steps: int, record: int, cluster: Cluster | None) -> dict[str, Any]:
+    """Return the settings that determine a run; its checkpoint must have the same."""
     problem, algorithm, topology = setup.problem, setup.algorithm, setup.topology
     return {
         "problem": problem.name,
         "parameters": sum(p.numel() for p in problem.model.parameters()),
-        "model and start": fingerprint(problem.model.state_dict().values(), problem.model),
-        "loss": printed(problem.loss),
+        "model and start": hash_tensors(problem.model.state_dict().values(), problem.model),
+        "loss": describe_object(problem.loss),
         "samples": problem.samples,
         "data": problem.data_fingerprint,
         # The deadline is recorded with the cluster.

@@ -1,4 +1,4 @@
-"""How much memory a run takes, before it takes it."""
+"""Estimate the memory of a simulated run before it is allocated."""
 
 from __future__ import annotations
 
@@ -14,42 +14,44 @@ from hf_decentral.averaging import State
 from hf_decentral.engine.plan import Plan
 from hf_decentral.errors import SettingsError
 from hf_decentral.simulator.gradients import CHUNK_BYTES
-from hf_decentral.simulator.per_worker import Make
+from hf_decentral.simulator.per_worker import OptimizerFactory
 
 # In multiples of the parameters of all workers.
-_ALWAYS = 8  # parameters, gradients, what is sent and received, and the consensus distance's four temporaries
-_BEHIND = 1  # the sum of codes
-_SCRATCH = 2  # what a method that remembers makes of it in a round
-_COPIES = 4  # of one model: one that is trained, one that is judged, two that are tried
-_SAMPLE = 4096  # numbers on which a method shows what it remembers
+_BASE_MULTIPLE = 8  # parameters, gradients, sent, received, and 4 temporaries of the consensus distance
+_BACKGROUND_MULTIPLE = 1  # the sum of the decoded messages
+_SCRATCH_MULTIPLE = 2  # temporaries of a stateful method in a round
+_MODEL_COPIES = 4  # of one model: for training, for evaluation, and two for trial runs
+_PROBE_ELEMENTS = 4096  # size of the tensor on which a method's state is measured
 
 
-def check(model: nn.Module, make: Make, plan: Plan) -> int:
-    """Estimate the bytes of a run, and refuse one that does not fit in the memory of this machine."""
+def check_memory(model: nn.Module, make: OptimizerFactory, plan: Plan) -> int:
+    """Return the estimated bytes of a run; raise SettingsError if it exceeds the free memory."""
     params = [p for p in model.parameters() if p.requires_grad]
-    numbers, size = sum(p.numel() for p in params), sum(p.nbytes for p in params)
-    of_each = int((_ALWAYS + _method(plan)) * size) + _optimizer(model, make)
+    elements, size = sum(p.numel() for p in params), sum(p.nbytes for p in params)
+    per_worker = int((_BASE_MULTIPLE + _estimate_averaging_memory(plan)) * size) + _measure_optimizer_state(
+        model, make
+    )
     whole = sum(t.nbytes for t in (*model.parameters(), *model.buffers()))
-    once = CHUNK_BYTES + _COPIES * whole
+    shared = CHUNK_BYTES + _MODEL_COPIES * whole
     workers = plan.topology.workers
     if all(p.device.type == "cpu" for p in params):
-        _fit(workers, numbers, of_each, once)
-    return workers * of_each + once
+        _check_fits(workers, elements, per_worker, shared)
+    return workers * per_worker + shared
 
 
-def check_least(workers: int, numbers: int) -> None:
-    """Refuse a run that cannot fit, before its model is made."""
-    _fit(workers, numbers, _ALWAYS * numbers * torch.float32.itemsize, 0)
+def check_lower_bound(workers: int, elements: int) -> None:
+    """Reject a run whose parameters and buffers alone cannot fit, before its model is built."""
+    _check_fits(workers, elements, _BASE_MULTIPLE * elements * torch.float32.itemsize, 0)
 
 
-def _fit(workers: int, numbers: int, of_each: int, once: int) -> None:
-    """Refuse a run of ``of_each`` bytes for every worker, and ``once``, if that is more than is free."""
-    needed, free = workers * of_each + once, psutil.virtual_memory().available
+def _check_fits(workers: int, elements: int, per_worker: int, shared: int) -> None:
+    """Raise SettingsError if ``per_worker`` bytes for each worker plus ``shared`` exceed the free memory."""
+    needed, free = workers * per_worker + shared, psutil.virtual_memory().available
     if needed > free:
-        room = max(0, free - once)
-        fitting, fits = room // of_each, room * numbers // (of_each * workers)  # workers, parameters
+        room = max(0, free - shared)
+        fitting, fits = room // per_worker, room * elements // (per_worker * workers)  # workers, parameters
         raise SettingsError(
-            f"{workers} workers x {numbers:,} parameters take about {needed / 1e9:.3g} GB with gradients, "
+            f"{workers} workers x {elements:,} parameters take about {needed / 1e9:.3g} GB with gradients, "
             "optimizer state and buffers",
             f"expected no more than the {free / 1e9:.3g} GB of memory that are free",
             f"{fitting} workers of that size would fit, or {workers} workers of {fits:,} parameters"
@@ -58,27 +60,27 @@ def _fit(workers: int, numbers: int, of_each: int, once: int) -> None:
         )
 
 
-def _optimizer(model: nn.Module, make: Make) -> int:
-    """Bytes of one worker's optimizer state, after a step."""
+def _measure_optimizer_state(model: nn.Module, make: OptimizerFactory) -> int:
+    """Return the bytes of one worker's optimizer state, measured after a trial step."""
     trial = copy.deepcopy(model)
     optimizer = make(trial)
     for p in trial.parameters():
         p.grad = torch.zeros_like(p) if p.requires_grad else None
     optimizer.step()
-    return _bytes(list(optimizer.state.values()))
+    return _count_tensor_bytes(list(optimizer.state.values()))
 
 
-def _method(plan: Plan) -> float:
-    """What the averaging method and the delay take, in multiples of the parameters."""
-    multiple = float(_BEHIND * plan.method.background)
+def _estimate_averaging_memory(plan: Plan) -> float:
+    """Return the extra memory of the averaging method, in multiples of the parameters."""
+    multiple = float(_BACKGROUND_MULTIPLE * plan.method.background)
     if plan.method.prepare is not None:
         state = State()
-        x = torch.zeros(1, _SAMPLE)
-        plan.method.prepare(x, plan.topology.repeated() or (), [(0, (_SAMPLE,))], state)
-        multiple += _SCRATCH + _bytes(dict(state)) / x.nbytes
+        x = torch.zeros(1, _PROBE_ELEMENTS)
+        plan.method.prepare(x, plan.topology.repeated() or (), [(0, (_PROBE_ELEMENTS,))], state)
+        multiple += _SCRATCH_MULTIPLE + _count_tensor_bytes(dict(state)) / x.nbytes
     return multiple
 
 
-def _bytes(items: Any) -> int:
-    """Bytes of all tensors in dicts and lists."""
+def _count_tensor_bytes(items: Any) -> int:
+    """Return the bytes of all tensors in nested dicts and lists."""
     return sum(item.nbytes for item in tree_leaves(items) if isinstance(item, Tensor))

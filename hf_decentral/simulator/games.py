@@ -18,7 +18,7 @@ class Bilinear(nn.Module):
         self.u, self.v = nn.Parameter(start[0].clone()), nn.Parameter(start[1].clone())
 
     def forward(self, samples: Tensor) -> Tensor:
-        """Return the game's gradient on the value ``(|u|^2 + |v|^2) / 2``: the payoff shows no progress."""
+        """Return the value ``(|u|^2 + |v|^2) / 2`` with the game's gradient: the payoff shows no progress."""
         payoff = ((self.u - samples[:, :1]) * (2 * self.v.detach() - self.v - samples[:, 1:])).sum(-1)
         return payoff - payoff.detach() + (self.u.square() + self.v.square()).sum().detach() / 2
 
@@ -27,7 +27,7 @@ def _mean(outputs: Tensor, targets: Tensor) -> Tensor:
     return outputs.mean()
 
 
-def bilinear(
+def build_bilinear(
     dim: int = 10,
     seed: int = 0,
     *,
@@ -35,12 +35,12 @@ def bilinear(
     noise: float = 0.1,
     dtype: torch.dtype = torch.float32,
 ) -> Problem:
-    """A game with its equilibrium at 0; samples deviate by ``spread`` between groups, ``noise`` within."""
+    """Build a game with its equilibrium at 0; samples vary by ``spread`` across groups, ``noise`` within."""
     if dim < 1:
         raise out_of_range("dim", dim, "1 or more", "raise it")
-    draw = torch.Generator().manual_seed(seed)
+    generator = torch.Generator().manual_seed(seed)
     shapes = (2, dim), (GROUPS, 2), (SAMPLES, 2)
-    start, centers, offsets = (torch.randn(shape, generator=draw, dtype=dtype) for shape in shapes)
+    start, centers, offsets = (torch.randn(shape, generator=generator, dtype=dtype) for shape in shapes)
     groups = torch.arange(SAMPLES) * GROUPS // SAMPLES
     samples = spread * centers[groups] + noise * offsets
     train = samples - samples.mean(0), torch.zeros(SAMPLES, dtype=dtype)

@@ -1,4 +1,4 @@
-"""The gradients of all workers, some workers at a time."""
+"""Compute the gradients of all workers with ``vmap``, in chunks of workers."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from hf_decentral.errors import ParameterError
-from hf_decentral.simulator.base import Problem, cause, seeded
+from hf_decentral.simulator.base import Problem, get_first_line, seed_torch
 from hf_decentral.simulator.shards import Shards
 
 CHUNK_BYTES = 64 * 2**20
-"""What one chunk of workers makes of tensors. Larger chunks leave the caches and take longer."""
+"""Bytes that one chunk of workers may allocate. Larger chunks miss the CPU caches and are slower."""
 
-_DROPOUT = 3  # the stream of random numbers that layers draw
+_DROPOUT_STREAM = 3  # separates the layers' seeds from those of shards and batches
 
 
 class Gradients:
-    """Computes ``.grad`` of stacked parameters from one batch of each worker, for some workers at a time.
+    """Computes ``.grad`` of stacked parameters from one batch per worker, in chunks of workers.
 
     Args:
         params: by name ``[W, *shape]``; the gradients are written to their ``.grad``.
-        chunk: workers at a time; None: as many as make about :data:`CHUNK_BYTES` of tensors.
+        chunk: workers per chunk; None: as many as allocate about :data:`CHUNK_BYTES`.
     """
 
     def __init__(
@@ -48,110 +48,116 @@ class Gradients:
         self._batch = batch
         tensors = chain(self._model.named_parameters(), self._model.named_buffers())
         self._fixed = {name: tensor for name, tensor in tensors if name not in params}
-        self._run = vmap(grad_and_value(self._value), in_dims=(0, 0, 0), randomness="different")
+        self._vmapped_grad = vmap(
+            grad_and_value(self._compute_loss), in_dims=(0, 0, 0), randomness="different"
+        )
         self._losses = torch.zeros(shards.workers)
-        self.bad: list[int] = []  # whose loss or gradient was not finite in the last call
-        _refuse_changing(self._model, problem.train[0][: min(2, problem.samples)])
-        self.worker_bytes = self._measure()
+        self.bad: list[int] = []  # workers whose loss or gradient was not finite in the last call
+        _check_buffers_unchanged(self._model, problem.train[0][: min(2, problem.samples)])
+        self.worker_bytes = self._measure_worker_bytes()
         self.chunk = chunk or max(1, min(shards.workers, CHUNK_BYTES // max(1, self.worker_bytes)))
 
     def __call__(self, step: int, absent: Collection[int] = ()) -> Tensor:
-        """Write the gradients of a step; returns the losses ``[W]``, which the next call overwrites.
+        """Write the step's gradients to ``.grad``; return the losses ``[W]``, which the next call overwrites.
 
         Gradients that are not finite are set to zero, and so are those of absent workers.
         """
-        samples = self._shards.batch(step, self._batch)
+        samples = self._shards.draw_batch(step, self._batch)
         self.bad = []
-        with self._drawing(step):
-            for rows, losses, grads in self._chunks(dict(self._params), samples):
+        with self._seed_layers(step):
+            for rows, losses, grads in self._iterate_chunks(dict(self._params), samples):
                 self._losses[rows] = losses
-                bad = [rows.start + row for row in _bad(losses, grads)]
+                bad = [rows.start + row for row in _find_non_finite(losses, grads)]
                 for name, grad in grads.items():
-                    self._grad(name)[rows].copy_(grad)
-                    self._grad(name)[[*bad, *absent]] = 0.0
+                    self._get_grad(name)[rows].copy_(grad)
+                    self._get_grad(name)[[*bad, *absent]] = 0.0
                 self.bad += [worker for worker in bad if worker not in absent]
         return self._losses
 
-    def samples(self, step: int) -> Tensor:
-        """Return the samples of a step, ``[W, batch]``."""
-        return self._shards.batch(step, self._batch)
+    def draw_samples(self, step: int) -> Tensor:
+        """Return the sample indices of a step, ``[W, batch]``."""
+        return self._shards.draw_batch(step, self._batch)
 
-    def truncate(self, step: int, counts: Sequence[int], absent: Collection[int]) -> None:
+    def truncate_batches(self, step: int, counts: Sequence[int], absent: Collection[int]) -> None:
         """Replace the step's gradients by those of each worker's first ``counts`` samples; 0 for none."""
         late = [w for w, count in enumerate(counts) if count < self._batch and w not in (*absent, *self.bad)]
         for count in {counts[w] for w in late}:
             rows = [w for w in late if counts[w] == count]
             params = {name: p.detach()[rows] for name, p in self._params.items()}
-            grads = self.at(params, self.samples(step)[rows, :count], (step, count))[1] if count else {}
+            grads = (
+                self.compute_at(params, self.draw_samples(step)[rows, :count], (step, count))[1]
+                if count
+                else {}
+            )
             for name in params:
-                self._grad(name)[rows] = grads.get(name, 0.0)
+                self._get_grad(name)[rows] = grads.get(name, 0.0)
 
-    def at(
+    def compute_at(
         self, params: dict[str, Tensor], samples: Tensor, seeds: Sequence[int]
     ) -> tuple[Tensor, dict[str, Tensor], list[int]]:
-        """The gradients of ``K`` workers.
+        """Compute the losses and gradients of ``K`` workers at the given parameters.
 
         Args:
             params: by name ``[K, *shape]``.
             samples: ``[K, batch]``.
-            seeds: of layers such as dropout, beside the seed of the run.
+            seeds: for layers such as dropout, combined with the run's seed.
 
         Returns:
-            Losses ``[K]``, gradients ``[K, *shape]``, and the rows whose numbers are not finite.
+            Losses ``[K]``, gradients ``[K, *shape]``, and the rows that are not finite.
         """
-        with self._drawing(*seeds):
-            chunks = [(losses, grads) for _, losses, grads in self._chunks(params, samples)]
+        with self._seed_layers(*seeds):
+            chunks = [(losses, grads) for _, losses, grads in self._iterate_chunks(params, samples)]
         losses = torch.cat([part for part, _ in chunks])
         grads = {name: torch.cat([part[name] for _, part in chunks]) for name in params}
-        return losses, grads, _bad(losses, grads)
+        return losses, grads, _find_non_finite(losses, grads)
 
-    def _drawing(self, *seeds: int) -> AbstractContextManager[None]:
-        """A context in which layers such as dropout draw by these seeds and that of the run."""
-        return seeded(hash((_DROPOUT, self._shards.seed, *seeds)) % 2**63)
+    def _seed_layers(self, *seeds: int) -> AbstractContextManager[None]:
+        """Return a context in which layers such as dropout are seed_torch by ``seeds`` and the run's seed."""
+        return seed_torch(hash((_DROPOUT_STREAM, self._shards.seed, *seeds)) % 2**63)
 
-    def _chunks(
+    def _iterate_chunks(
         self, params: dict[str, Tensor], samples: Tensor
     ) -> Iterator[tuple[slice, Tensor, dict[str, Tensor]]]:
-        """The rows of some workers at a time, with their losses and gradients."""
+        """Yield the rows of each chunk of workers, with their losses and gradients."""
         for first in range(0, len(samples), self.chunk):
             rows = slice(first, first + self.chunk)
             own = {name: p.detach()[rows] for name, p in params.items()}
-            grads, losses = self._run(own, *(part[samples[rows]] for part in self._train))
+            grads, losses = self._vmapped_grad(own, *(part[samples[rows]] for part in self._train))
             yield rows, losses, grads
 
-    def _grad(self, name: str) -> Tensor:
+    def _get_grad(self, name: str) -> Tensor:
         grad = self._params[name].grad
-        if grad is None:  # somebody dropped it
+        if grad is None:  # zero_grad() sets it to None
             grad = self._params[name].grad = torch.zeros_like(self._params[name])
         return grad
 
-    def _value(self, params: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
+    def _compute_loss(self, params: dict[str, Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
         outputs = functional_call(self._model, (params, self._fixed), (inputs,))
         return self._loss(outputs, targets)
 
-    def _measure(self) -> int:
-        """See :attr:`worker_bytes`; fewer of them are held at any time."""
-        samples = self._shards.batch(0, self._batch)[:1]
+    def _measure_worker_bytes(self) -> int:
+        """Return the bytes that one worker's forward and backward allocate, an upper bound of its peak."""
+        samples = self._shards.draw_batch(0, self._batch)[:1]
         own = {name: p.detach()[:1] for name, p in self._params.items()}
         try:
-            with torch.random.fork_rng(devices=[]), _Counting() as counting:
-                self._run(own, *(part[samples] for part in self._train))
+            with torch.random.fork_rng(devices=[]), _AllocationCounter() as counter:
+                self._vmapped_grad(own, *(part[samples] for part in self._train))
         except RuntimeError as error:
             raise ParameterError(
                 f"the gradients of {type(self._model).__name__} cannot be computed for several workers at "
-                f"once ({cause(error)})",
+                f"once ({get_first_line(error)})",
                 "expected a module and a loss that torch.func.vmap can run: no .item(), no branches on "
-                "values, nothing written in place, and a loss without axes",
+                "values, nothing written in place, and a scalar loss",
                 "write those parts with torch.where and the like",
             ) from error
-        return int(counting.bytes)
+        return int(counter.bytes)
 
 
-def _bad(losses: Tensor, grads: dict[str, Tensor]) -> list[int]:
-    """The rows with a loss or a gradient that is not finite."""
+def _find_non_finite(losses: Tensor, grads: dict[str, Tensor]) -> list[int]:
+    """Return the rows whose loss or gradient is not finite."""
     wrong = ~losses.isfinite()
     for grad in grads.values():
-        # The norm takes a fraction of the time of looking at each number; it may overflow on finite ones.
+        # The norm is much faster than isfinite(), but may overflow, so suspects are checked again below.
         wrong |= ~torch.linalg.vector_norm(grad.unsqueeze(-1).flatten(1), dim=1).isfinite()
     return [
         row
@@ -160,8 +166,8 @@ def _bad(losses: Tensor, grads: dict[str, Tensor]) -> list[int]:
     ]
 
 
-class _Counting(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Counts the bytes of new tensors."""
+class _AllocationCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Counts the bytes of the tensors that operations allocate."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -169,19 +175,19 @@ class _Counting(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        given = {_memory(t) for t in tree_leaves((args, kwargs)) if isinstance(t, Tensor)}
+        given = {_get_storage_address(t) for t in tree_leaves((args, kwargs)) if isinstance(t, Tensor)}
         for t in tree_leaves(result):
-            if isinstance(t, Tensor) and _memory(t) not in given:
+            if isinstance(t, Tensor) and _get_storage_address(t) not in given:
                 self.bytes += t.untyped_storage().nbytes()
         return result
 
 
-def _memory(tensor: Tensor) -> int:
+def _get_storage_address(tensor: Tensor) -> int:
     return int(tensor.untyped_storage().data_ptr())
 
 
-def stacked(model: nn.Module, workers: int) -> dict[str, nn.Parameter]:
-    """The trainable parameters of a model, ``[W, *shape]``, every worker's equal to the model's."""
+def stack_parameters(model: nn.Module, workers: int) -> dict[str, nn.Parameter]:
+    """Return the model's trainable parameters repeated for each worker, ``[W, *shape]``, by name."""
     params = {
         name: nn.Parameter(p.detach().expand(workers, *p.shape).clone(memory_format=torch.contiguous_format))
         for name, p in model.named_parameters()
@@ -198,8 +204,8 @@ def stacked(model: nn.Module, workers: int) -> dict[str, nn.Parameter]:
     return params
 
 
-def _refuse_changing(model: nn.Module, inputs: Tensor) -> None:
-    """Raise ParameterError where a forward pass writes to a buffer."""
+def _check_buffers_unchanged(model: nn.Module, inputs: Tensor) -> None:
+    """Raise ParameterError if a forward pass modifies a buffer."""
     trial = copy.deepcopy(model)
     before = {name: buffer.clone() for name, buffer in trial.named_buffers()}
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
@@ -208,6 +214,6 @@ def _refuse_changing(model: nn.Module, inputs: Tensor) -> None:
         if name not in before or not torch.equal(buffer, before[name]):
             raise ParameterError(
                 f"the forward pass of {type(model).__name__} changes its buffer {name!r}",
-                "the gradients of all workers are computed at once, for which buffers must stay as they are",
-                "use GroupNorm or LayerNorm instead of BatchNorm, or put that layer in eval() for good",
+                "the gradients of all workers are computed at once, so buffers must not change",
+                "use GroupNorm or LayerNorm instead of BatchNorm, or keep that layer in eval mode",
             )

@@ -1,4 +1,4 @@
-"""All workers of a run in one process, in lock step, and the transport between them."""
+"""Simulate synchronous training: all workers step together and exchange through memory."""
 
 from __future__ import annotations
 
@@ -14,34 +14,37 @@ from hf_decentral.engine.plan import Order, Plan, make_plan
 from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range
 from hf_decentral.simulator import footprint, per_worker, shards
 from hf_decentral.simulator.deadline import DeadlineCluster
-from hf_decentral.simulator.gradients import Gradients, stacked
-from hf_decentral.simulator.results import Setup, evaluate, optimizer_of, spread
-from hf_decentral.timing import Clock, Cluster, Members, givers, neighbours
+from hf_decentral.simulator.gradients import Gradients, stack_parameters
+from hf_decentral.simulator.members import Members, find_donors, find_neighbours
+from hf_decentral.simulator.results import Setup, compute_consensus_distance, evaluate, make_optimizer_factory
+from hf_decentral.timing import Clock, Cluster
 from hf_decentral.timing.clock import Sent
 from hf_decentral.transport import Memory, Pending, Send
 
 BUCKET_MB = 4.0
-_SHOWN = 8  # workers of a thousand that a sentence names
+_MAX_NAMED_WORKERS = 8  # in an error message
 
 _Phase = dict[tuple[int, bool], Sent]
-"""What travels at once, by the identity of its round and whether it is coded."""
+"""Messages that are in flight together, by the id of their round and whether they are compressed."""
 
 
-class Counted(Memory):
-    """A :class:`Memory` that counts the bytes of the latest round apart from those before: when a run is
-    stopped with a round on the wire, it is sent again, and must not count twice.
+class CountingTransport(Memory):
+    """An in-memory transport that records the bytes of each round.
+
+    The latest round is counted separately: if a run is interrupted while that round is in flight, it is sent
+    again on resume and must not count twice.
     """
 
     def __init__(self, workers: int) -> None:
         super().__init__(workers)
         self.closed = 0.0  # mean bytes per worker of the rounds before the latest
         self.latest = -1  # number of that round
-        self.history = 1  # rounds before it that `phases` knows
+        self.history = 1  # earlier rounds that `get_phases` still knows
         self._rounds: dict[int, list[_Phase]] = {}
         self._turns: dict[tuple[int, int], int] = {}  # messages so far, by step and bucket
 
     def start(self, request: Send, step: int, bucket: int) -> Pending:
-        """See :meth:`Transport.start`."""
+        """Start the exchange as :meth:`Transport.start` does, and record its bytes."""
         before = self.sent_bytes
         if step > self.latest:
             self.closed, self.latest = before, step
@@ -51,23 +54,23 @@ class Counted(Memory):
         added = self.sent_bytes - before
         if step < self.latest:
             self.closed += added
-        # The first messages of all buckets travel at once, then the second ones, and so on.
+        # The first messages of all buckets are sent together, then the second ones, and so on.
         turn = self._turns.get((step, bucket), 0)
         self._turns[step, bucket] = turn + 1
         phases = self._rounds.setdefault(step, [])
         if turn == len(phases):
             phases.append({})
-        coded = request.codec is not None
-        sent = phases[turn].get((id(request.round), coded), Sent(request.round, 0.0, coded))
-        phases[turn][id(request.round), coded] = sent._replace(bytes=sent.bytes + added)
+        compressed = request.codec is not None
+        sent = phases[turn].get((id(request.round), compressed), Sent(request.round, 0.0, compressed))
+        phases[turn][id(request.round), compressed] = sent._replace(bytes=sent.bytes + added)
         return pending
 
-    def phases(self, step: int) -> list[list[Sent]]:
-        """What a round sent, as :meth:`Clock.exchange` takes it."""
+    def get_phases(self, step: int) -> list[list[Sent]]:
+        """Return the traffic of a step's round, in the format that :meth:`Clock.exchange` takes."""
         return [list(phase.values()) for phase in self._rounds.get(step, ())]
 
-    def reopen(self, closed: float) -> None:
-        """Go on after a stop, with the latest round yet to be sent."""
+    def reset_counters(self, closed: float) -> None:
+        """Reset the counters on resume; ``closed`` is the byte count before the round that is resent."""
         self.sent_bytes = self.closed = closed
         self.latest = -1
         self._rounds.clear()
@@ -75,30 +78,30 @@ class Counted(Memory):
 
 
 class Simulation:
-    """Workers that train together, in lock step."""
+    """A synchronous run of all workers, advanced one step at a time."""
 
     def __init__(self, setup: Setup, chunk: int | None = None, cluster: Cluster | None = None) -> None:
         self.setup, self._cluster = setup, cluster
-        problem, optimizer = setup.problem, optimizer_of(setup.algorithm)
-        arguments = arguments_of(setup)
-        plan = plan_of(arguments)
+        problem, optimizer = setup.problem, make_optimizer_factory(setup.algorithm)
+        arguments = make_arguments(setup)
+        plan = build_plan(arguments)
         self._members = setup.members or Members(setup.workers)
         if setup.members is not None:
-            self._near = neighbours(arguments["topology"])
+            self._neighbours = find_neighbours(arguments["topology"])
             arguments["topology"] = setup.members.present(arguments["topology"])
-            plan = _of_members(arguments, setup.members)
-        footprint.check(problem.model, optimizer, plan)
+            plan = _build_plan_with_members(arguments, setup.members)
+        footprint.check_memory(problem.model, optimizer, plan)
         self.done = self.skipped = 0
-        self.params = stacked(problem.model, setup.workers)
-        self.transport = Counted(setup.workers)
-        samples = shards.split(problem, setup.workers, setup.skew, setup.seed)
+        self.params = stack_parameters(problem.model, setup.workers)
+        self.transport = CountingTransport(setup.workers)
+        samples = shards.split_samples(problem, setup.workers, setup.skew, setup.seed)
         self.gradients = Gradients(problem, self.params, samples, setup.batch, chunk)
         self.optimizer = decentralize(
-            per_worker.over(self.params, problem.model, optimizer),
-            model=nn.Module(),  # nobody calls it: "cta" wants one, and combines in `compute`
+            per_worker.stack_optimizer(self.params, problem.model, optimizer),
+            model=nn.Module(),  # never called: "cta" requires a model, but `compute` averages for it
             transport=self.transport,
             bucket_mb=BUCKET_MB,
-            guard=False,  # it would drop the gradients of all workers; `compute` looks at each
+            guard=False,  # it would drop the gradients of all workers; `compute` checks each
             **arguments,
         )
         self.handle = gossip(self.optimizer)
@@ -109,90 +112,94 @@ class Simulation:
         if cluster is not None:
             order, late_by = plan.order.value, plan.late_by
             self._clock = Clock(cluster, setup.workers, order, setup.seed, late_by, self.topology)
-        self.whole = True  # the parameters are those between two steps, so that `state` may be taken
+        self.between_steps = True  # `state_dict` is valid only then
         self._sent = 0.0
         self._losses: Tensor | None = None
 
     def compute(self) -> float:
-        """Compute the gradients of the next step; the mean loss of the workers that take part."""
+        """Compute the next step's gradients, and return the mean loss of the present workers."""
         if self._losses is None:
-            self._welcome()
+            self._admit_joining_workers()
             if self.handle.plan.order is Order.CTA:
-                self.whole = False
+                self.between_steps = False
                 self.handle.average()
-                self.whole = True
+                self.between_steps = True
             losses = self.gradients(self.done, self.absent)
             bad, present = self.gradients.bad, self.setup.workers - len(self.absent)
             if bad and (not self.setup.skip or len(bad) == present):
-                raise not_finite(bad, present, self.done)
+                raise make_non_finite_error(bad, present, self.done)
             if isinstance(self._cluster, DeadlineCluster):
-                self.gradients.truncate(self.done, self._cluster.finished(self.setup, self.done), self.absent)
+                self.gradients.truncate_batches(
+                    self.done, self._cluster.count_finished_samples(self.setup, self.done), self.absent
+                )
             self._losses = losses
-        return mean_of_finite(self._losses[self._present()])
+        return average_finite(self._losses[self._index_present_workers()])
 
     def step(self) -> None:
         """Take one step of all workers."""
         self.compute()
-        self.whole = False
+        self.between_steps = False
         self.skipped += len(self.gradients.bad)
         self.optimizer.idle = frozenset(self.gradients.bad)
         self.handle.loss = self._losses
         self.optimizer.step()
         self._losses = None
         if self._clock is not None:
-            # The round whose average came in this step.
-            sent = self.transport.phases(self.done - self.handle.plan.late_by)
+            # The round whose result was applied in this step.
+            sent = self.transport.get_phases(self.done - self.handle.plan.late_by)
             self._clock.advance(self._clock.exchange(sent), absent=self.absent)
         self.done += 1
-        self.whole = True
+        self.between_steps = True
 
     @property
     def absent(self) -> frozenset[int]:
-        """The workers that take no part in the next step."""
+        """The workers that are dead or have not joined yet in the next step."""
         return self._members.absent(self.done)
 
-    def _present(self) -> list[int] | slice:
+    def _index_present_workers(self) -> list[int] | slice:
         absent = self.absent
         return [w for w in range(self.setup.workers) if w not in absent] if absent else slice(None)
 
     @torch.no_grad()
     def evaluate(self) -> tuple[float, float | None]:
-        """Validation loss of the mean of the workers, and its accuracy where targets are classes."""
-        present = self._present()
+        """Return the validation loss of the workers' mean, and its accuracy for classification."""
+        present = self._index_present_workers()
         return evaluate(self.setup.problem, {name: p[present].mean(0) for name, p in self.params.items()})
 
     @torch.no_grad()
     def distance(self) -> float:
-        """Consensus distance of those who take part."""
+        """Return the consensus distance of the present workers."""
         if not self.absent:
             return self.handle.distance()
-        return spread(bucket.values()[self._present()] for bucket in self.handle.buckets())
+        return compute_consensus_distance(
+            bucket.values()[self._index_present_workers()] for bucket in self.handle.buckets()
+        )
 
     @property
     def seconds(self) -> float | None:
-        """Virtual time; None without a cluster."""
+        """The virtual time so far; None without a cluster."""
         return None if self._clock is None else self._clock.seconds
 
-    def _welcome(self) -> None:
-        """Let those who join now begin with the mean of their neighbours, and with a new optimizer."""
+    def _admit_joining_workers(self) -> None:
+        """Start each worker that joins now from its neighbours' mean, with a fresh optimizer."""
         for worker in self._members.joining(self.done):
-            self.handle.combine()  # what is under way is of parameters that the others have left
-            near = list(givers(worker, self._near, self.absent))
+            self.handle.combine()  # finish the exchange in flight, which carries older parameters
+            near = list(find_donors(worker, self._neighbours, self.absent))
             for p in self.params.values():
                 x = p.detach()
                 x[worker] = x[near or [worker]].mean(0)
-            self.optimizer.renew(worker)
+            self.optimizer.reset_worker(worker)
 
     @property
     def sent_bytes(self) -> float:
-        """Bytes that a worker has sent so far, mean over the workers."""
-        # After a stop, the round that was on the wire begins again with the next step.
+        """The mean number of bytes that a worker has sent so far."""
+        # After a resume, the round that was in flight is only resent in the next step.
         return max(self._sent, self.transport.sent_bytes)
 
-    def state(self) -> dict[str, Any]:
-        """What :meth:`load` needs to go on from here: tensors, numbers and names only."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the run, as tensors and plain values."""
         self.handle.finish()
-        # The latest round is on the wire, and begins again after a stop.
+        # A round that is still in flight is sent again on resume.
         sent_again = any(bucket.begun == self.transport.latest for bucket in self.handle.buckets())
         return {
             "done": self.done,
@@ -206,21 +213,21 @@ class Simulation:
         }
 
     @torch.no_grad()
-    def load(self, state: dict[str, Any]) -> None:
-        """Go on where :meth:`state` was taken, bit for bit."""
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state returned by :meth:`state_dict`, so that the run resumes bit for bit."""
         self.optimizer.load_state_dict(state["optimizer"])
         for name, p in self.params.items():
             p.copy_(state["params"][name])
         self.done, self.skipped = state["done"], state["skipped"]
-        self.transport.reopen(state["closed_bytes"])
+        self.transport.reset_counters(state["closed_bytes"])
         self._sent = state["sent_bytes"]
         self._losses = None
         if self._clock is not None and state["clock"] is not None:
             self._clock.load(state["clock"])
 
 
-def arguments_of(setup: Setup) -> dict[str, Any]:
-    """The arguments of ``decentralize()``, with the topology as an object."""
+def make_arguments(setup: Setup) -> dict[str, Any]:
+    """Return the arguments of ``decentralize()`` for a run, with the topology built."""
     algorithm, topology = setup.algorithm, setup.topology
     if isinstance(topology, str):
         arguments = algorithm.to_arguments(topology)
@@ -239,15 +246,15 @@ def arguments_of(setup: Setup) -> dict[str, Any]:
     return {**algorithm.to_arguments(topology.name), "topology": topology}
 
 
-def _of_members(arguments: dict[str, Any], members: Members) -> Plan:
-    """The plan of a run in which workers leave and join."""
+def _build_plan_with_members(arguments: dict[str, Any], members: Members) -> Plan:
+    """Build the plan of a run with deaths or joins; reject a method that does not support them."""
     try:
-        plan = plan_of(arguments)
+        plan = build_plan(arguments)
     except SettingsError as error:
         raise SettingsError(
             f"deaths or joins were given with averaging {arguments['averaging']!r}",
-            "expected a method that bears other weights from one step to the next: those of the neighbours "
-            "change when a worker leaves or comes",
+            "expected a method that allows mixing weights to vary between steps: the neighbours' weights "
+            "change when a worker leaves or joins",
             "leave deaths and joins out, or use an algorithm such as 'dpsgd', 'dadam' or 'local_sgd'",
         ) from error
     if members.joins and not plan.method.joins:
@@ -261,30 +268,32 @@ def _of_members(arguments: dict[str, Any], members: Members) -> Plan:
     return plan
 
 
-def plan_of(arguments: dict[str, Any]) -> Plan:
-    """What ``decentralize()`` makes of its arguments, the topology an object."""
+def build_plan(arguments: dict[str, Any]) -> Plan:
+    """Build the plan that ``decentralize()`` would use for the result of ``make_arguments``."""
     topology, order, averaging, delay = (arguments[k] for k in ("topology", "order", "averaging", "delay"))
     return make_plan(topology, order, averaging, topology.workers, None, BUCKET_MB, delay)
 
 
-def mean_of_finite(losses: Tensor) -> float:
-    """The mean of the losses that are finite."""
+def average_finite(losses: Tensor) -> float:
+    """Return the mean of the finite losses."""
     return float(losses[losses.isfinite()].double().mean())
 
 
-def not_finite(workers: Sequence[int], of: int, step: int) -> DecentralizedError:
-    """The error of ``workers``, out of ``of`` in all, whose loss or gradient is not finite."""
-    names = ", ".join(map(str, workers[:_SHOWN])) + (" and more" if len(workers) > _SHOWN else "")
+def make_non_finite_error(workers: Sequence[int], total: int, step: int) -> DecentralizedError:
+    """Return the error for ``workers``, out of ``total``, whose loss or gradient is not finite."""
+    names = ", ".join(map(str, workers[:_MAX_NAMED_WORKERS])) + (
+        " and more" if len(workers) > _MAX_NAMED_WORKERS else ""
+    )
     many = len(workers) > 1
     advice = (
-        "lower lr, or use a topology that bears a larger step"
-        if len(workers) == of
+        "lower lr, or use a topology that allows a larger one"
+        if len(workers) == total
         else f"look at the data of {'these workers' if many else 'this worker'} or lower lr; nan='skip' "
-        "leaves such gradients out and goes on"
+        "skips such gradients and continues"
     )
     return DecentralizedError(
-        f"{'workers' if many else 'worker'} {names} of {of} had a loss or gradient that is not finite in "
+        f"{'workers' if many else 'worker'} {names} of {total} had a loss or gradient that is not finite in "
         f"step {step}",
-        "expected finite numbers from every worker",
+        "expected finite values from every worker",
         advice,
     )

@@ -1,4 +1,4 @@
-"""Small networks to train: on handwritten digits, and on the characters of a text."""
+"""Small neural-network problems: MNIST classifiers, and a character-level GPT."""
 
 from __future__ import annotations
 
@@ -12,43 +12,45 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from hf_decentral.errors import DataError, out_of_range
-from hf_decentral.simulator.base import Data, Problem, seeded
+from hf_decentral.simulator.base import Data, Problem, seed_torch
 from hf_decentral.text.corpus import resolve
 
-VARIABLE = "HF_DECENTRAL_MNIST"
-"""The environment variable that names the file of digits."""
+MNIST_VARIABLE = "HF_DECENTRAL_MNIST"
+"""The environment variable that names the MNIST file."""
 
-ARRAYS = ("x_train", "y_train", "x_test", "y_test")
-_BESIDE = Path("shared", "data", "mnist", "mnist10k.npz")  # beside a checkout of this repository
+MNIST_ARRAYS = ("x_train", "y_train", "x_test", "y_test")
+_DEFAULT_PATH = Path("shared", "data", "mnist", "mnist10k.npz")  # beside a checkout of this repository
 _EXPECTED = "expected a .npz file with arrays x_train, y_train, x_test and y_test, images of 28 x 28 bytes"
 
-CONTEXTS = 128
+VALIDATION_CONTEXTS = 128
 """Contexts at the end of the text, for validation."""
 
 
-def mnist_mlp(dim: int = 64, seed: int = 0, *, data: str | Path | None = None, batch: int = 16) -> Problem:
-    """A perceptron with one hidden layer of ``dim`` units; the other arguments are those of
-    :func:`mnist_cnn`.
-    """
-    train, valid = digits(data)
-    with seeded(seed):
+def build_mnist_mlp(
+    dim: int = 64, seed: int = 0, *, data: str | Path | None = None, batch: int = 16
+) -> Problem:
+    """Build an MNIST MLP with one hidden layer of ``dim`` units; see :func:`build_mnist_cnn` for the rest."""
+    train, valid = load_mnist(data)
+    with seed_torch(seed):
         model = nn.Sequential(nn.Flatten(), nn.Linear(28 * 28, dim), nn.ReLU(), nn.Linear(dim, 10))
     return Problem("mnist-mlp", model, functional.cross_entropy, train, valid, batch)
 
 
-def mnist_cnn(dim: int = 8, seed: int = 0, *, data: str | Path | None = None, batch: int = 16) -> Problem:
-    """Two convolutions, the first with a stride of two, pooling, and a linear layer.
+def build_mnist_cnn(
+    dim: int = 8, seed: int = 0, *, data: str | Path | None = None, batch: int = 16
+) -> Problem:
+    """Build an MNIST classifier: two convolutions (the first with stride 2), pooling and a linear layer.
 
     Args:
         dim: channels of the first convolution; the second has twice as many.
-        data: the file of digits, see :func:`digits`.
-        batch: samples of each worker in each step.
+        data: the MNIST file; see :func:`load_mnist`.
+        batch: samples per worker and step.
 
     Raises:
-        DataError: no digits.
+        DataError: the file is missing or invalid.
     """
-    train, valid = digits(data)
-    with seeded(seed):
+    train, valid = load_mnist(data)
+    with seed_torch(seed):
         model = nn.Sequential(
             nn.Conv2d(1, dim, 5, stride=2, padding=2),
             nn.ReLU(),
@@ -61,59 +63,59 @@ def mnist_cnn(dim: int = 8, seed: int = 0, *, data: str | Path | None = None, ba
     return Problem("mnist-cnn", model, functional.cross_entropy, train, valid, batch)
 
 
-def digits(data: str | Path | None = None) -> tuple[Data, Data]:
-    """Training and test digits: ``[N, 1, 28, 28]`` with mean 0 and variance 1, and classes ``[N]``.
+def load_mnist(data: str | Path | None = None) -> tuple[Data, Data]:
+    """Load the training and test sets: normalized images ``[N, 1, 28, 28]`` and labels ``[N]``.
 
     Args:
-        data: a file of numpy (.npz) with the arrays :data:`ARRAYS`, images ``[N, 28, 28]`` of bytes; None:
-            the file that :data:`VARIABLE` names, or the one beside the checkout.
+        data: an .npz file with the arrays :data:`MNIST_ARRAYS`, images ``[N, 28, 28]`` of bytes; None:
+            the file that :data:`MNIST_VARIABLE` names, or the one beside the checkout.
 
     Raises:
         DataError: no such file, or other arrays in it.
     """
-    path = _file(data)
+    path = _find_mnist_file(data)
     try:
         with path.open("rb") as stream, np.load(stream, allow_pickle=False) as file:
-            missing = [name for name in ARRAYS if name not in file]
+            missing = [name for name in MNIST_ARRAYS if name not in file]
             if missing:
-                raise _wrong_digits(path, f"it has no array {missing[0]!r}")
-            x, y, x_test, y_test = (torch.from_numpy(file[name]) for name in ARRAYS)
+                raise _make_mnist_error(path, f"it has no array {missing[0]!r}")
+            x, y, x_test, y_test = (torch.from_numpy(file[name]) for name in MNIST_ARRAYS)
     except (OSError, ValueError, zipfile.BadZipFile) as error:
-        raise _wrong_digits(path, str(error)) from error
+        raise _make_mnist_error(path, str(error)) from error
     for images in (x, x_test):
         if images.ndim != 3 or images.shape[1:] != (28, 28):
-            raise _wrong_digits(path, f"its images have shape {list(images.shape)}")
+            raise _make_mnist_error(path, f"its images have shape {list(images.shape)}")
     own = x.float() / 255
     mean, deviation = own.mean(), own.std()
 
-    def normal(images: Tensor) -> Tensor:
+    def normalize(images: Tensor) -> Tensor:
         return ((images.float() / 255 - mean) / deviation)[:, None]
 
-    return (normal(x), y.long()), (normal(x_test), y_test.long())
+    return (normalize(x), y.long()), (normalize(x_test), y_test.long())
 
 
-def _file(data: str | Path | None) -> Path:
-    name = data or os.environ.get(VARIABLE)
-    path = Path(name).expanduser() if name else Path(__file__).resolve().parents[3] / _BESIDE
+def _find_mnist_file(data: str | Path | None) -> Path:
+    name = data or os.environ.get(MNIST_VARIABLE)
+    path = Path(name).expanduser() if name else Path(__file__).resolve().parents[3] / _DEFAULT_PATH
     if not path.is_file():
         raise DataError(
-            f"there is no file {str(path if name else Path('..') / _BESIDE)!r} with the digits of MNIST",
+            f"there is no file {str(path if name else Path('..') / _DEFAULT_PATH)!r} with MNIST",
             _EXPECTED,
-            f"write one with numpy.savez_compressed and name it with data=... or the variable {VARIABLE}",
+            f"write one with numpy.savez_compressed, and pass it as data=... or in {MNIST_VARIABLE}",
         )
     return path
 
 
-def _wrong_digits(path: Path, cause: str) -> DataError:
+def _make_mnist_error(path: Path, cause: str) -> DataError:
     return DataError(
-        f"{str(path)!r} holds no digits of MNIST ({cause})",
+        f"{str(path)!r} is not an MNIST file ({cause})",
         _EXPECTED,
         "write it with numpy.savez_compressed, without pickled objects",
     )
 
 
 class Block(nn.Module):
-    """Attention to what came before, and a perceptron; each adds to its input."""
+    """A pre-norm transformer block: causal self-attention and an MLP, each with a residual connection."""
 
     def __init__(self, dim: int, heads: int) -> None:
         super().__init__()
@@ -125,7 +127,7 @@ class Block(nn.Module):
         self.perceptron = nn.Sequential(nn.Linear(dim, 4 * dim), nn.GELU(), nn.Linear(4 * dim, dim))
 
     def forward(self, x: Tensor) -> Tensor:
-        """``[batch, length, dim]`` to the same."""
+        """Map ``[batch, length, dim]`` to a tensor of the same shape."""
         batch, length, dim = x.shape
         mixed = self.mixed(self.before_attention(x))
         query, key, value = mixed.view(batch, length, 3, self.heads, dim // self.heads).permute(2, 0, 3, 1, 4)
@@ -138,7 +140,7 @@ class Block(nn.Module):
 
 
 class CharGPT(nn.Module):
-    """Characters in, scores of the next ones out."""
+    """A small GPT that predicts the next character."""
 
     def __init__(self, characters: int, length: int, dim: int, layers: int, heads: int) -> None:
         super().__init__()
@@ -152,13 +154,13 @@ class CharGPT(nn.Module):
                 nn.init.normal_(p, std=0.02)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """``[batch, length]`` to ``[batch, length, characters]``."""
+        """Map tokens ``[batch, length]`` to logits ``[batch, length, characters]``."""
         x = self.characters(tokens) + self.positions[: tokens.shape[1]]
         scores: Tensor = self.head(self.last(self.blocks(x)))
         return scores
 
 
-def char_gpt(
+def build_char_gpt(
     dim: int = 32,
     seed: int = 0,
     *,
@@ -168,26 +170,26 @@ def char_gpt(
     data: str | Path | None = None,
     batch: int = 8,
 ) -> Problem:
-    """A small GPT on the characters of a text.
+    """Build a small GPT problem on the characters of a text.
 
     Args:
         dim: width, a multiple of ``heads``.
         layers, heads: number of blocks, and of attention heads in each.
         length: characters of a context.
         data: a file or folder of text; None: the small text of the package.
-        batch: contexts of each worker in each step.
+        batch: contexts per worker and step.
 
     Raises:
         DataError: no text, or too little.
-        SettingsError: a width that the heads cannot share.
+        SettingsError: ``dim`` is not a multiple of ``heads``.
     """
     if dim < 1 or heads < 1 or dim % heads:
         raise out_of_range("dim", dim, f"a multiple of heads={heads}", "change one of them")
     corpus = resolve(None if data is None else str(data))
     text = "\n".join(corpus.documents(0))
-    numbers = {character: k for k, character in enumerate(sorted(set(text)))}
-    tokens = torch.tensor([numbers[character] for character in text])
-    held_out = CONTEXTS * length + 1
+    vocabulary = {character: k for k, character in enumerate(sorted(set(text)))}
+    tokens = torch.tensor([vocabulary[character] for character in text])
+    held_out = VALIDATION_CONTEXTS * length + 1
     if len(tokens) < 2 * held_out:
         raise DataError(
             f"text {corpus.name!r} has {len(tokens)} characters",
@@ -195,8 +197,8 @@ def char_gpt(
             "give a longer text, or lower length",
         )
     train, valid = tokens[:-held_out], tokens[-held_out:]
-    with seeded(seed):
-        model = CharGPT(len(numbers), length, dim, layers, heads)
+    with seed_torch(seed):
+        model = CharGPT(len(vocabulary), length, dim, layers, heads)
     # Every position begins a context: views of one text, not copies.
     return Problem(
         name="char-gpt",

@@ -12,9 +12,9 @@ from torch.optim import Optimizer
 
 from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
 
-Make = Callable[[nn.Module], Optimizer]
+OptimizerFactory = Callable[[nn.Module], Optimizer]
 
-# Exactly these: a subclass may count its steps, or look at all numbers, in a way of its own.
+# Matched by exact type: a subclass may count steps differently, or reduce over a whole tensor.
 ELEMENTWISE: tuple[type[Optimizer], ...] = (
     torch.optim.Adadelta,
     torch.optim.Adagrad,
@@ -30,8 +30,8 @@ ELEMENTWISE: tuple[type[Optimizer], ...] = (
 )
 
 
-class Workers(Optimizer):
-    """The local optimizers of all workers as one.
+class StackedOptimizer(Optimizer):
+    """The local optimizers of all workers, behind the interface of a single optimizer.
 
     Attributes:
         idle: the workers that skip the next steps; their parameters and optimizer state stay.
@@ -39,13 +39,15 @@ class Workers(Optimizer):
 
     idle: frozenset[int] = frozenset()
 
-    def renew(self, worker: int) -> None:
-        """Give a worker that joins a new optimizer."""
+    def reset_worker(self, worker: int) -> None:
+        """Reset the optimizer state of a worker that joins."""
         raise NotImplementedError
 
 
-def over(params: dict[str, nn.Parameter], model: nn.Module, make: Make) -> Workers:
-    """The optimizer that ``make`` gives of a model, over the parameters of all workers.
+def stack_optimizer(
+    params: dict[str, nn.Parameter], model: nn.Module, make: OptimizerFactory
+) -> StackedOptimizer:
+    """Return the optimizer that ``make`` builds for a model, applied to the parameters of all workers.
 
     Args:
         params: by name ``[W, *shape]``.
@@ -53,23 +55,25 @@ def over(params: dict[str, nn.Parameter], model: nn.Module, make: Make) -> Worke
     """
     single = make(model)
     if type(single) not in ELEMENTWISE:
-        return PerWorker(params, model, make)
-    # Elementwise, and without state so far: the stacked parameters take the places of the model's.
+        return PerWorkerOptimizer(params, model, make)
+    # Elementwise, and it has no state yet, so the stacked parameters can replace the model's.
     stacked = {id(p): params[name] for name, p in model.named_parameters() if name in params}
     for group in single.param_groups:
         group["params"] = [stacked[id(p)] for p in group["params"]]
-    return Together.of(single, lambda worker: Alone(worker, params, model, make))
+    return BatchedOptimizer.convert(single, lambda worker: WorkerOptimizer(worker, params, model, make))
 
 
-class Alone:
-    """The optimizer of one worker, on its row of stacked parameters; for the arguments see :func:`over`.
+class WorkerOptimizer:
+    """One worker's optimizer, on its row of the stacked parameters; see :func:`stack_optimizer`.
 
     Attributes:
-        optimizer: that optimizer.
-        rows: its parameters, each with the stacked ones of which it is a row.
+        optimizer: the worker's optimizer.
+        rows: its parameters, each paired with the stacked parameter of which it is a row.
     """
 
-    def __init__(self, worker: int, params: dict[str, nn.Parameter], model: nn.Module, make: Make) -> None:
+    def __init__(
+        self, worker: int, params: dict[str, nn.Parameter], model: nn.Module, make: OptimizerFactory
+    ) -> None:
         own = {name: nn.Parameter(p.detach()[worker]) for name, p in params.items()}
         memo: dict[int, Any] = {id(b): b for b in model.buffers()}
         memo.update({id(p): own[name] for name, p in model.named_parameters() if name in own})
@@ -85,95 +89,95 @@ class Alone:
         self.optimizer.step()
 
 
-class PerWorker(Workers):
-    """An optimizer for each worker, on the rows of stacked parameters; for the arguments see :func:`over`."""
+class PerWorkerOptimizer(StackedOptimizer):
+    """A separate optimizer for each worker's row of the stacked parameters; see :func:`stack_optimizer`."""
 
-    def __init__(self, params: dict[str, nn.Parameter], model: nn.Module, make: Make) -> None:
+    def __init__(self, params: dict[str, nn.Parameter], model: nn.Module, make: OptimizerFactory) -> None:
         super().__init__(list(params.values()), {})
         workers = len(next(iter(params.values())))
-        self._own = [Alone(worker, params, model, make) for worker in range(workers)]
+        self._own = [WorkerOptimizer(worker, params, model, make) for worker in range(workers)]
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
-        """Let every worker's optimizer take its step."""
+        """Step the optimizer of every worker that is not idle."""
         for worker in range(len(self._own)):
             if worker not in self.idle:
                 self.step_row(worker)
 
     def step_row(self, worker: int) -> None:
-        """Let the optimizer of one worker take its step."""
+        """Step the optimizer of one worker."""
         self._own[worker].step()
 
-    def renew(self, worker: int) -> None:
-        """See :meth:`Workers.renew`."""
+    def reset_worker(self, worker: int) -> None:
+        """Reset the optimizer state of a worker that joins."""
         self._own[worker].optimizer.state.clear()
 
     def state_dict(self) -> dict[str, Any]:
-        """Also the state of every worker's optimizer."""
+        """Return the state, including that of each worker's optimizer."""
         return {**super().state_dict(), "inner": [own.optimizer.state_dict() for own in self._own]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Go on where :meth:`state_dict` was taken."""
+        """Restore the state returned by :meth:`state_dict`."""
         super().load_state_dict({k: v for k, v in state_dict.items() if k != "inner"})
         for own, state in zip(self._own, state_dict["inner"], strict=True):
             own.optimizer.load_state_dict(state)
 
 
-class Together(Workers):
-    """An elementwise optimizer that takes the steps of all workers at once.
+class BatchedOptimizer(StackedOptimizer):
+    """An elementwise optimizer that steps all workers in one call.
 
-    It counts steps once for all of them. A worker that skips a step or joins has another count from then on,
-    and gets an optimizer of its own; the others cost no more than before.
+    All workers share one step count. A worker that skips a step or joins has a different count from then on,
+    so it gets a separate optimizer; the others are still stepped together.
     """
 
-    _make: Callable[[int], Alone]
-    _own: dict[int, Alone]
+    _make: Callable[[int], WorkerOptimizer]
+    _own: dict[int, WorkerOptimizer]
 
     @staticmethod
-    def of(optimizer: Optimizer, make: Callable[[int], Alone]) -> Together:
-        """The same object, which stays an optimizer of its class."""
+    def convert(optimizer: Optimizer, make: Callable[[int], WorkerOptimizer]) -> BatchedOptimizer:
+        """Turn ``optimizer`` into a ``BatchedOptimizer`` in place; it remains an instance of its class."""
         kind = type(optimizer)
-        optimizer.__class__ = type(kind.__name__, (Together, kind), {})
+        optimizer.__class__ = type(kind.__name__, (BatchedOptimizer, kind), {})
         optimizer._patch_step_function()  # torch's hooks belong around the step of the new class
-        together = cast(Together, optimizer)
+        together = cast(BatchedOptimizer, optimizer)
         together._make, together._own = make, {}
         return together
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
         """Take the step of all workers but the idle ones."""
         for worker in self.idle - self._own.keys():
-            self._own[worker] = self._parted(worker)
-        apart = list(self._own)
-        params = [p.detach() for group in self.param_groups for p in group["params"] if apart]
-        before = [p[apart] for p in params]
+            self._own[worker] = self._split_off(worker)
+        separate = list(self._own)
+        params = [p.detach() for group in self.param_groups for p in group["params"] if separate]
+        before = [p[separate] for p in params]
         super().step.__wrapped__(self)  # type: ignore[attr-defined]  # the hooks run around this step
         for p, rows in zip(params, before, strict=True):
-            p[apart] = rows
+            p[separate] = rows
         for worker, own in self._own.items():
             if worker not in self.idle:
                 own.step()
 
-    def renew(self, worker: int) -> None:
-        """See :meth:`Workers.renew`."""
+    def reset_worker(self, worker: int) -> None:
+        """Give a worker that joins a fresh optimizer of its own."""
         self._own[worker] = self._make(worker)
 
-    def _parted(self, worker: int) -> Alone:
-        """An optimizer for one worker with its part of this one's state."""
+    def _split_off(self, worker: int) -> WorkerOptimizer:
+        """Return a separate optimizer for one worker, initialized with its slice of the shared state."""
         own = self._make(worker)
         for row, stack in own.rows:
             for name, item in self.state.get(stack, {}).items():
-                # All workers share what has another shape, such as the count of steps.
+                # State of another shape, such as the step count, is shared by all workers.
                 shared = not isinstance(item, Tensor) or item.shape != stack.shape
                 # A deep copy of a row would copy the memory of all workers.
                 own.optimizer.state[row][name] = copy.deepcopy(item) if shared else item[worker].clone()
         return own
 
     def state_dict(self) -> dict[str, Any]:
-        """Also the state of the workers that have an optimizer of their own."""
-        apart = {worker: own.optimizer.state_dict() for worker, own in self._own.items()}
-        return {**super().state_dict(), "apart": apart}
+        """Return the state, including that of the workers with a separate optimizer."""
+        separate = {worker: own.optimizer.state_dict() for worker, own in self._own.items()}
+        return {**super().state_dict(), "apart": separate}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Go on where :meth:`state_dict` was taken."""
+        """Restore the state returned by :meth:`state_dict`."""
         super().load_state_dict({k: v for k, v in state_dict.items() if k != "apart"})
         self._own = {worker: self._make(worker) for worker in state_dict["apart"]}
         for worker, own in self._own.items():

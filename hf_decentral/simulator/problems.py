@@ -1,4 +1,4 @@
-"""The problems that are built in, by name."""
+"""The table of built-in problems."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ if TYPE_CHECKING:
 TABLE = Table(
     "problem",
     {
-        "bilinear": Row(".simulator.games.bilinear", "a min-max game with a known equilibrium"),
-        "char-gpt": Row(".simulator.networks.char_gpt", "a causal transformer on characters of a text"),
-        "logistic": Row(".simulator.convex.logistic", "logistic regression on drawn data"),
-        "mnist-cnn": Row(".simulator.networks.mnist_cnn", "a small convolutional network on digits"),
-        "mnist-mlp": Row(".simulator.networks.mnist_mlp", "a perceptron on digits"),
-        "quadratic": Row(".simulator.convex.quadratic", "quadratics with a known optimum"),
+        "bilinear": Row(".simulator.games.build_bilinear", "a min-max game with a known equilibrium"),
+        "char-gpt": Row(".simulator.networks.build_char_gpt", "a causal transformer on characters of a text"),
+        "logistic": Row(".simulator.convex.build_logistic", "logistic regression on synthetic data"),
+        "mnist-cnn": Row(".simulator.networks.build_mnist_cnn", "a small convolutional network on digits"),
+        "mnist-mlp": Row(".simulator.networks.build_mnist_mlp", "an MLP on digits"),
+        "quadratic": Row(".simulator.convex.build_quadratic", "quadratics with a known optimum"),
     },
 )
 names = TABLE.names
 
 
 def build(name: str, dim: int | None = None, seed: int = 0, **settings: Any) -> Problem:
-    """A problem by name.
+    """Build a built-in problem by name.
 
     Args:
         name: one of :func:`names`.
         dim: its size: the width of a network, the features or parameters of a convex problem; None: a small
             one.
-        seed: of the starting weights and, where they are drawn, of the data.
-        settings: the other arguments of its function.
+        seed: of the starting weights and, if they are synthetic, of the data.
+        settings: further arguments of the function that builds it.
 
     Raises:
         SettingsError: an unknown name or setting, or a number out of its range.

@@ -1,4 +1,4 @@
-"""What determines a simulated run, and what is measured in it."""
+"""The settings of a simulated run, and its measurements."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from torch.optim import Optimizer
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator.base import Problem
-from hf_decentral.timing import Members
+from hf_decentral.simulator.members import Members
 from hf_decentral.topology.base import Hosts, Topology
 
-VALID_SAMPLES = 256
+_EVAL_BATCH_SIZE = 256
 """Validation samples that are evaluated at once."""
 
-COLUMNS = 1 << 14
+_DISTANCE_CHUNK_SIZE = 1 << 14
 """Parameters of each worker that are compared at once."""
 
 
 @dataclass(frozen=True)
 class Setup:
-    """What determines a run."""
+    """The settings that determine a simulated run."""
 
     problem: Problem
     algorithm: Algorithm
@@ -37,23 +37,23 @@ class Setup:
     batch: int
     seed: int = 0
     skew: float | None = None
-    skip: bool = False  # the step of a worker whose gradient is not finite; else the run ends
+    skip: bool = False  # whether a non-finite gradient skips the worker's step instead of ending the run
     hosts: Hosts = None
-    members: Members | None = None  # who takes part when; None: all do
+    members: Members | None = None  # deaths and joins; None: there are none
     diagnostics: bool = False
 
 
-def optimizer_of(algorithm: Algorithm) -> Callable[[nn.Module], Optimizer]:
-    """Makes the local optimizer of an algorithm, for a model."""
+def make_optimizer_factory(algorithm: Algorithm) -> Callable[[nn.Module], Optimizer]:
+    """Return a function that builds the algorithm's local optimizer for a model."""
     settings: dict[str, Any] = {"lr": algorithm.lr, **algorithm.settings}
     return partial(table.build, algorithm.optimizer, **settings)
 
 
-def spread(parts: Iterable[Tensor]) -> float:
-    """Consensus distance ``sqrt(mean_i ||x_i - mean||^2)`` of parameters in parts ``[K, P]``."""
+def compute_consensus_distance(parts: Iterable[Tensor]) -> float:
+    """Return the consensus distance ``sqrt(mean_i ||x_i - mean||^2)`` of parameters in parts ``[K, P]``."""
     squares = 0.0
     for part in parts:
-        for columns in torch.split(part, COLUMNS, 1):  # in double precision all at once would be large
+        for columns in torch.split(part, _DISTANCE_CHUNK_SIZE, 1):  # chunked, to bound the float64 copy
             x = columns.double()
             squares += float((x - x.mean(0)).square().sum()) / len(x)
     return float(squares**0.5)
@@ -61,28 +61,28 @@ def spread(parts: Iterable[Tensor]) -> float:
 
 @torch.no_grad()
 def evaluate(problem: Problem, params: dict[str, Tensor]) -> tuple[float, float | None]:
-    """The loss of parameters on the validation data, and the accuracy where targets are classes."""
+    """Return the validation loss of ``params``, and their accuracy for classification."""
     model = copy.deepcopy(problem.model).eval()
-    loss, right, total = 0.0, 0, 0
-    parts = (torch.split(part, VALID_SAMPLES) for part in problem.valid)
+    loss, correct, total = 0.0, 0, 0
+    parts = (torch.split(part, _EVAL_BATCH_SIZE) for part in problem.valid)
     for inputs, targets in zip(*parts, strict=True):
         outputs = functional_call(model, params, (inputs,))
         loss += float(problem.loss(outputs, targets)) * len(targets)
         if problem.classifies and isinstance(outputs, Tensor) and outputs.shape[:-1] == targets.shape:
-            right += int((outputs.argmax(-1) == targets).sum())
+            correct += int((outputs.argmax(-1) == targets).sum())
             total += targets.numel()
-    return loss / len(problem.valid[1]), right / total if total else None
+    return loss / len(problem.valid[1]), correct / total if total else None
 
 
 @dataclass(frozen=True)
 class Point:
-    """One measurement.
+    """One measurement during a run.
 
     Attributes:
         step: steps taken before it.
         train_loss: mean over the workers of the loss of each on its own next batch.
         loss: validation loss of the mean of the workers.
-        accuracy: share of the validation targets that the mean gets right, where they are classes.
+        accuracy: validation accuracy of the mean of the workers; None unless targets are classes.
         consensus_distance: root mean square over the workers of ``||x_i - mean||``.
         sent_bytes: sent so far by a worker, mean over the workers.
         seconds: virtual time so far; None without a clock.
@@ -104,17 +104,17 @@ class Point:
 
 @dataclass(frozen=True)
 class Run:
-    """A simulated run.
+    """The result of a simulated run: its settings and measurements.
 
     Attributes:
         problem, algorithm, topology: names.
         workers: number of workers.
         seed: of shards and batches.
         steps: steps taken.
-        skew: alpha of the shards; None: random parts.
-        skipped: gradients that were left out because they were not finite, of all workers.
+        skew: alpha of the shards; None: an IID split.
+        skipped: non-finite gradients that were skipped, summed over the workers.
         lr: learning rate.
-        averaging: what was sent.
+        averaging: the averaging method.
         step_seconds: median seconds that the simulator took for one step of all workers.
         points: measurements, the last one after the last step.
     """
@@ -134,26 +134,26 @@ class Run:
 
     @property
     def loss(self) -> float:
-        """Validation loss of the mean of the workers at the end."""
+        """The final validation loss of the workers' mean."""
         return self.points[-1].loss
 
     @property
     def accuracy(self) -> float | None:
-        """Accuracy of the mean of the workers at the end, where targets are classes."""
+        """The final accuracy of the workers' mean; None unless the problem is a classification."""
         return self.points[-1].accuracy
 
     @property
     def consensus_distance(self) -> float:
-        """Root mean square distance of the workers from their mean at the end."""
+        """The final root mean square distance of the workers from their mean."""
         return self.points[-1].consensus_distance
 
     @property
     def sent_bytes(self) -> float:
-        """Bytes sent by a worker, mean over the workers."""
+        """The mean number of bytes that a worker sent in the whole run."""
         return self.points[-1].sent_bytes
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain names and numbers, the last measurement's among them."""
+        """Return the run as a dict for JSON, with the last measurement's values also at the top level."""
         last = asdict(self.points[-1])
         return {
             **asdict(self),

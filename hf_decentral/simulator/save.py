@@ -1,4 +1,4 @@
-"""A simulated run that can be stopped: its checkpoint, and an interrupt that waits for the end of a step."""
+"""Checkpoint a simulated run, and defer Ctrl-C to the end of a step."""
 
 from __future__ import annotations
 
@@ -15,34 +15,34 @@ from typing import Any
 import torch
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.simulator.base import cause
+from hf_decentral.simulator.base import get_first_line
 
-EVERY_SECONDS = 60.0
+INTERVAL_SECONDS = 60.0
 """Time from one checkpoint to the next; it grows with the time that writing one takes."""
 
-_SHARE = 0.05  # of the time of a run that writing may take
+_MAX_WRITE_SHARE = 0.05  # of the time of a run that writing may take
 _UNREADABLE = (OSError, RuntimeError, ValueError, KeyError, TypeError, EOFError, pickle.UnpicklingError)
 
 
 class Checkpoint:
-    """The file from which a run goes on."""
+    """The checkpoint file of a simulated run; ``about`` holds the settings that it must match."""
 
     def __init__(self, path: Path, about: dict[str, Any]) -> None:
         self._path = Path(path)
         self._about = about
-        self._next = monotonic() + EVERY_SECONDS
+        self._next = monotonic() + INTERVAL_SECONDS
 
     def load(self) -> dict[str, Any] | None:
-        """What was written last; None where there is no file."""
+        """Return the saved state, or None if there is no file; reject the file of another run."""
         if not self._path.exists():
             return None
         try:
-            # Mapped: only what is looked at is read.
+            # With mmap, tensors are read only when they are used.
             content = torch.load(self._path, weights_only=True, mmap=True)
             about, state = content["about"], content["state"]
         except _UNREADABLE as error:
             foreign = isinstance(error, pickle.UnpicklingError)
-            why = "it holds something else than tensors, names and numbers" if foreign else cause(error)
+            why = "it holds objects other than tensors and plain values" if foreign else get_first_line(error)
             raise CheckpointError(
                 f"{str(self._path)!r} cannot be read as a checkpoint of a simulated run ({why})",
                 "expected a file that simulate(save=...) wrote, or none",
@@ -59,52 +59,52 @@ class Checkpoint:
 
     @property
     def due(self) -> bool:
-        """Whether it is time to write."""
+        """Whether the next periodic checkpoint is due."""
         return monotonic() >= self._next
 
     def write(self, state: dict[str, Any]) -> None:
-        """Write aside, then rename: what was there before is whole until the new one is."""
+        """Write the state atomically, through a temporary file and a rename."""
         begun = monotonic()
-        aside = self._path.with_name(f".{self._path.name}.{os.getpid()}")
+        temporary = self._path.with_name(f".{self._path.name}.{os.getpid()}")
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            with aside.open("wb") as file:
+            with temporary.open("wb") as file:
                 torch.save({"about": self._about, "state": state}, file)
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(aside, self._path)
+            os.replace(temporary, self._path)
         except (OSError, RuntimeError) as error:
             raise CheckpointError(
-                f"checkpoint {str(self._path)!r} cannot be written ({cause(error)})",
+                f"checkpoint {str(self._path)!r} cannot be written ({get_first_line(error)})",
                 "expected a file in a folder with room for all parameters and the optimizer's state",
                 "name another file with save=..., or leave save out",
             ) from error
         finally:
             with suppress(OSError):
-                aside.unlink(missing_ok=True)
+                temporary.unlink(missing_ok=True)
         now = monotonic()
-        self._next = now + max(EVERY_SECONDS, (now - begun) / _SHARE)
+        self._next = now + max(INTERVAL_SECONDS, (now - begun) / _MAX_WRITE_SHARE)
 
 
 @contextmanager
-def patient() -> Iterator[Callable[[], None]]:
-    """A context in which the first Ctrl-C is raised only by the function that it gives."""
-    own = threading.current_thread() is threading.main_thread()
-    if not own or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
-        yield lambda: None  # somebody else handles it
+def defer_interrupt() -> Iterator[Callable[[], None]]:
+    """Defer the first Ctrl-C until the yielded function is called; a second one raises immediately."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield lambda: None  # another handler is in charge
         return
-    asked: list[int] = []
+    received: list[int] = []
 
-    def remember(number: int, frame: Any) -> None:
-        asked.append(number)
+    def record_interrupt(number: int, frame: Any) -> None:
+        received.append(number)
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
-    def answer() -> None:
-        if asked:
+    def raise_if_interrupted() -> None:
+        if received:
             raise KeyboardInterrupt
 
-    signal.signal(signal.SIGINT, remember)
+    signal.signal(signal.SIGINT, record_interrupt)
     try:
-        yield answer
+        yield raise_if_interrupted
     finally:
         signal.signal(signal.SIGINT, signal.default_int_handler)

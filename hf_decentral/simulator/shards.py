@@ -1,7 +1,7 @@
-"""Who trains on which samples, and which of them come in which step.
+"""Split the training samples among the workers, and draw each step's batches.
 
-Batches are a pure function of the seed, the worker and the step, so that a run goes on exactly after a stop
-and worker ``w`` draws the same numbers whatever the number of workers is.
+Batches are a pure function of the seed, the worker and the step, so a run resumes exactly, and worker ``w``
+draws the same random numbers for any number of workers.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from torch import Tensor
 from hf_decentral.errors import SettingsError, out_of_range
 from hf_decentral.simulator.base import Problem
 
-TENTHS = 10
-_SPLIT, _BATCH = 1, 2  # streams of random numbers of one seed
-Numbers = NDArray[np.int64]
+DECILES = 10
+_SPLIT_STREAM, _BATCH_STREAM = 1, 2  # streams of random numbers of one seed
+Indices = NDArray[np.int64]
 
 
 @dataclass(frozen=True)
 class Shards:
-    """The samples of all workers."""
+    """The assignment of training samples to workers."""
 
-    order: Numbers  # ``[N]``, numbers of the samples, those of worker 0 first
-    starts: Numbers  # ``[W + 1]``, where in it each worker's samples begin
+    order: Indices  # ``[N]``, sample indices, those of worker 0 first
+    starts: Indices  # ``[W + 1]``, each worker's offset in `order`
     seed: int
 
     @property
@@ -34,21 +34,21 @@ class Shards:
         """Number of workers, ``W``."""
         return len(self.starts) - 1
 
-    def of(self, worker: int) -> Numbers:
-        """The numbers of the samples of one worker."""
+    def get_indices(self, worker: int) -> Indices:
+        """Return the indices of one worker's samples."""
         return self.order[self.starts[worker] : self.starts[worker + 1]]
 
-    def batch(self, step: int, size: int) -> Tensor:
-        """The samples of a step, ``[W, size]``, drawn from each shard with replacement."""
-        drawn = np.random.default_rng((_BATCH, self.seed, step)).random((self.workers, size))
+    def draw_batch(self, step: int, size: int) -> Tensor:
+        """Return the sample indices of a step, ``[W, size]``, drawn from each shard with replacement."""
+        drawn = np.random.default_rng((_BATCH_STREAM, self.seed, step)).random((self.workers, size))
         sizes = np.diff(self.starts)[:, None]
         # A product that is rounded up to the size would be the first sample of the next worker.
         inside = np.minimum((drawn * sizes).astype(np.int64), sizes - 1)
         return torch.from_numpy(self.order[self.starts[:-1, None] + inside])
 
 
-def split(problem: Problem, workers: int, skew: float | None = None, seed: int = 0) -> Shards:
-    """Share the training samples out, the sizes of two shards differing by one at most.
+def split_samples(problem: Problem, workers: int, skew: float | None = None, seed: int = 0) -> Shards:
+    """Split the training samples into shards whose sizes differ by at most one.
 
     Args:
         skew: None: every worker gets a random part. Otherwise each worker's shares of the groups are drawn
@@ -65,55 +65,57 @@ def split(problem: Problem, workers: int, skew: float | None = None, seed: int =
         )
     if skew is not None and not 0 < skew < float("inf"):
         raise out_of_range("skew", skew, "a number above 0", "0.1 is strong, 10 weak; leave it out for none")
-    rng = np.random.default_rng((_SPLIT, seed))
+    rng = np.random.default_rng((_SPLIT_STREAM, seed))
     mixed = rng.permutation(samples)
     starts = np.arange(workers + 1, dtype=np.int64) * samples // workers
     if skew is not None:
-        mixed = _skewed(groups_of(problem).numpy()[mixed], mixed, np.diff(starts), skew, rng)
+        mixed = _skew_samples(assign_groups(problem).numpy()[mixed], mixed, np.diff(starts), skew, rng)
     return Shards(mixed, starts, seed)
 
 
-def groups_of(problem: Problem) -> Tensor:
-    """The group of each training sample, ``[N]``, by which shards are skewed."""
+def assign_groups(problem: Problem) -> Tensor:
+    """Return the group of each training sample, ``[N]``, by which shards are skewed."""
     targets = problem.train[1]
     if problem.groups is not None:
         return problem.groups.long().cpu()
     if problem.classifies and targets.ndim == 1:
         return targets.long().cpu()
-    tenths = torch.arange(len(targets)) * TENTHS // len(targets)
+    deciles = torch.arange(len(targets)) * DECILES // len(targets)
     if targets.ndim == 1:
-        return torch.empty_like(tenths).scatter_(0, targets.cpu().argsort(stable=True), tenths)
-    return tenths
+        return torch.empty_like(deciles).scatter_(0, targets.cpu().argsort(stable=True), deciles)
+    return deciles
 
 
-def _skewed(
-    groups: Numbers, samples: Numbers, sizes: Numbers, skew: float, rng: np.random.Generator
-) -> Numbers:
-    """The samples ``[N]`` in a new order, in which each worker's are mostly of few groups.
+def _skew_samples(
+    groups: Indices, samples: Indices, sizes: Indices, skew: float, rng: np.random.Generator
+) -> Indices:
+    """Reorder the samples ``[N]`` so that each worker's come mostly from a few groups.
 
     Args:
         groups: ``[N]``, the group of each sample.
         samples: ``[N]``, in a random order.
         sizes: ``[W]``, samples of each worker.
-        skew: see :func:`split`.
+        skew: see :func:`split_samples`.
         rng: draws the shares.
     """
     kinds, groups = np.unique(groups, return_inverse=True)
     piles = [samples[groups == kind] for kind in range(len(kinds))]
     whole = np.array([len(pile) for pile in piles], dtype=np.float64) / len(samples)
     left = np.array([len(pile) for pile in piles], dtype=np.int64)
-    taken: list[Numbers] = [np.empty(0, np.int64)] * len(sizes)
+    taken: list[Indices] = [np.empty(0, np.int64)] * len(sizes)
     for worker in rng.permutation(len(sizes)):
         shares = rng.dirichlet(np.maximum(skew * whole * len(kinds), 1e-3))
-        counts = _counts(int(sizes[worker]), shares, left, rng)
+        counts = _draw_group_counts(int(sizes[worker]), shares, left, rng)
         ends = left.copy()
         left = left - counts
         taken[worker] = np.concatenate([pile[a:b] for pile, a, b in zip(piles, left, ends, strict=True)])
     return np.concatenate(taken)
 
 
-def _counts(size: int, shares: NDArray[np.float64], left: Numbers, rng: np.random.Generator) -> Numbers:
-    """How many samples of each group a worker takes: by its shares, as far as there are any left."""
+def _draw_group_counts(
+    size: int, shares: NDArray[np.float64], left: Indices, rng: np.random.Generator
+) -> Indices:
+    """Draw how many samples a worker takes from each group, limited by how many are ``left``."""
     counts = np.zeros_like(left)
     while missing := size - int(counts.sum()):
         room = left - counts

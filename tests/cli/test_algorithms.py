@@ -11,7 +11,7 @@ from hf_decentral.cli.app import build_app, console
 from hf_decentral.optimizers.algorithms import TABLE
 
 
-def test_every_algorithm_is_told_with_its_parts(tmp_path: Path) -> None:
+def test_every_algorithm_is_reported_with_its_parts(tmp_path: Path) -> None:
     result = CliRunner().invoke(build_app(), ["algorithms", "--json", str(tmp_path / "a.json")])
     assert result.exit_code == 0
     output = json.loads((tmp_path / "a.json").read_text())["algorithms"]

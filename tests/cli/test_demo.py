@@ -65,7 +65,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return output
 
 
-def test_all_runs_are_told_with_the_same_keys(finished: Path):
+def test_all_runs_are_reported_with_the_same_keys(finished: Path):
     runs = json.loads((finished / "demo.json").read_text())["runs"]
     assert [(run["topology"], run["averaging"]) for run in runs] == [
         ("allreduce", "plain"),
@@ -174,7 +174,7 @@ def test_report_reads_the_same_runs(finished: Path, tmp_path: Path, capsys: pyte
     assert (tmp_path / "a.png").stat().st_size > 5000
 
 
-def test_a_run_that_fails_is_told_with_its_own_words(tmp_path: Path):
+def test_a_run_that_fails_is_reported_with_its_own_words(tmp_path: Path):
     before = tmp_path / "allreduce" / "checkpoints" / "step_00000001"
     before.mkdir(parents=True)
     (before / "decentral.json").write_text("{}")  # which the script will not write over
@@ -224,7 +224,7 @@ def test_the_demo_gives_equal_time_unless_steps_are_named(monkeypatch: pytest.Mo
     assert [each.get("max_seconds") for each in flags] == [demo.SECONDS, 7, None]
 
 
-def test_files_are_found_in_a_clone_and_their_lack_is_told():
+def test_files_are_found_in_a_clone_and_their_lack_is_reported():
     assert demo.find("scripts", "pretrain_gpt2.py").is_file()
     with pytest.raises(LaunchError, match="does not exist"):
         demo.find("scripts", "no_such_script.py")

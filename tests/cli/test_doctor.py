@@ -1,4 +1,4 @@
-"""``hf-decentral doctor`` finds what would break a run, and says how to mend it."""
+"""``hf-decentral doctor`` finds what would break a run, and says how to fix it."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral.cli import doctor
-from hf_decentral.cli.doctor import Check
+from hf_decentral.bench import doctor
+from hf_decentral.bench.doctor import CheckResult
+from hf_decentral.cli.doctor import Doctor
 from hf_decentral.errors import SettingsError
 from tests.warm import PYTHON
 
@@ -33,7 +34,7 @@ def run_doctor(*words: str, **environment: str) -> subprocess.CompletedProcess[s
     )
 
 
-def only(result) -> Check:
+def only(result) -> CheckResult:
     [check] = list(result)
     return check
 
@@ -63,7 +64,7 @@ def test_a_healthy_machine(tmp_path: Path):
     ],
 )
 def test_the_settings_say_what_an_unmodified_script_gets(environment, start):
-    found = only(doctor.settings(environment)).found
+    found = only(doctor.check_settings(environment)).found
     assert found.startswith(start)
     assert ("topology=aer (default)" in found) == ("DECENTRAL_TOPOLOGY" not in environment)
 
@@ -90,7 +91,7 @@ def test_the_silent_trap_and_a_bad_setting_are_found_under_the_launcher(tmp_path
     assert "'ring'" in rows["settings"]["found"]
 
 
-def test_a_launch_that_is_well(tmp_path: Path):
+def test_a_healthy_launch(tmp_path: Path):
     rows = launched_doctor(tmp_path / "x.json", ACCELERATE_USE_CPU="true")
     assert rows["world"]["found"] == "the launcher started 2 processes, Accelerate sees 2"
     assert rows["world"]["status"] == "ok"
@@ -101,12 +102,12 @@ def test_a_result_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(doctor, "CHECKS", ())
     (tmp_path / "file").write_text("")
     with pytest.raises(SettingsError, match="cannot be written"):
-        doctor.Doctor(json=tmp_path / "file" / "x.json").run()
+        Doctor(json=tmp_path / "file" / "x.json").run()
 
 
 @pytest.mark.parametrize("config", CONFIGS, ids=lambda path: path.stem)
-def test_our_launch_files_are_well(config: Path):
-    assert only(doctor.launch_file({}, config)).status == "ok"
+def test_our_launch_files_pass(config: Path):
+    assert only(doctor.check_launch_file({}, config)).status == "ok"
 
 
 @pytest.mark.parametrize(
@@ -120,30 +121,30 @@ def test_our_launch_files_are_well(config: Path):
         ("- a list\n", "cannot be used"),
     ],
 )
-def test_launch_files_that_would_not_do(content: str, word: str, tmp_path: Path):
+def test_bad_launch_files_fail(content: str, word: str, tmp_path: Path):
     path = tmp_path / "launch.yaml"
     path.write_text(content)
-    check = only(doctor.launch_file({}, path))
+    check = only(doctor.check_launch_file({}, path))
     assert check.status == "fail"
     assert word in check.found
     assert check.fix
 
 
 def test_a_missing_launch_file(tmp_path: Path):
-    assert only(doctor.launch_file({}, tmp_path / "none.yaml")).status == "fail"
+    assert only(doctor.check_launch_file({}, tmp_path / "none.yaml")).status == "fail"
 
 
 def test_an_unknown_interface():
-    check = only(doctor.host_name({"GLOO_SOCKET_IFNAME": "nowhere0"}))
+    check = only(doctor.check_host_name({"GLOO_SOCKET_IFNAME": "nowhere0"}))
     assert check.status == "fail"
     assert "lo" in check.fix
-    assert only(doctor.host_name({"GLOO_SOCKET_IFNAME": "lo"})).status == "ok"
+    assert only(doctor.check_host_name({"GLOO_SOCKET_IFNAME": "lo"})).status == "ok"
 
 
 @pytest.mark.processes
 def test_an_exchange_that_cannot_work(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(doctor.sys, "executable", PYTHON)
-    check = only(doctor.exchange({**clean(), "GLOO_SOCKET_IFNAME": "nowhere0"}))
+    check = only(doctor.check_exchange({**clean(), "GLOO_SOCKET_IFNAME": "nowhere0"}))
     assert check.status == "fail"
     assert check.found
 
@@ -152,14 +153,14 @@ def test_a_port_in_use():
     with contextlib.ExitStack() as held:
         with contextlib.suppress(OSError):  # in use already, which is what the test needs
             held.enter_context(socket.create_server(("", 29500)))
-        results = {check.name: check for check in doctor.loopback({})}
+        results = {check.name: check for check in doctor.check_loopback({})}
     assert results["loopback"].status == "ok"
     assert results["port 29500"].status == "warn"
     assert "main_process_port" in results["port 29500"].fix
 
 
 def test_the_host_name_is_examined():
-    check = only(doctor.host_name({}))
+    check = only(doctor.check_host_name({}))
     assert socket.gethostname() in check.found
     assert check.status == "ok" or "GLOO_SOCKET_IFNAME" in check.fix
 
@@ -169,5 +170,5 @@ def test_a_check_that_breaks_is_a_finding(monkeypatch: pytest.MonkeyPatch):
         raise OSError("no such thing")
 
     monkeypatch.setattr(doctor, "CHECKS", (broken,))
-    result = doctor.examine({})[0]
-    assert result == Check("broken", "fail", "OSError: no such thing", result.fix)
+    result = doctor.run_checks({})[0]
+    assert result == CheckResult("broken", "fail", "OSError: no such thing", result.fix)

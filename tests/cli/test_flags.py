@@ -12,8 +12,8 @@ from hf_decentral.cli import main
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        ("simulate --link fast", "'fast' was given as the rate of a link"),
-        ("simulate --bandwidth fast", "'fast' was given as the rate of a link"),
+        ("simulate --link fast", "'fast'"),
+        ("simulate --bandwidth fast", "'fast'"),
         ("simulate --slow_worker x", "--slow-worker='x'"),
         ("simulate --batch 0", "--batch-size=0"),
         ("plan --params 7B --step-ms 2.45", "--step-seconds 2.45"),

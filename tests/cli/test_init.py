@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 from hf_decentral.cli import init
 from hf_decentral.cli.app import build_app
 from hf_decentral.errors import SettingsError
+from hf_decentral.experiments import bundled
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = "accelerate_configs/decentralized_aer.yaml"
@@ -19,7 +20,7 @@ def test_it_copies_what_the_suggested_command_needs(tmp_path, monkeypatch, insta
     if installed:
         for name in ("scripts", "accelerate_configs"):
             shutil.copytree(ROOT / name, tmp_path / "package" / f"_{name}")
-        monkeypatch.setattr(init, "_PACKAGE", tmp_path / "package")
+        monkeypatch.setattr(bundled, "_PACKAGE", tmp_path / "package")
     folder = tmp_path / "my [red] runs"
     result = CliRunner().invoke(build_app("init"), ["init", str(folder)])
     assert result.exit_code == 0 and f"cd '{folder}'" in result.output

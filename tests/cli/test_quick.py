@@ -6,8 +6,8 @@ import json
 import subprocess
 import sys
 
-from hf_decentral.cli import simulate
 from hf_decentral.engine import Order
+from hf_decentral.simulator import sweep_settings
 from hf_decentral.simulator.engine import NAN
 
 MISSPELT = [
@@ -81,6 +81,6 @@ def test_help_and_misspelt_words_import_nothing_slow():
     assert len(helped) == len(answers) - len(MISSPELT) > 10
 
 
-def test_names_that_stand_beside_torch():
-    assert {*simulate.ORDERS} == {order.value for order in Order}
-    assert simulate.NAN == NAN
+def test_torch_free_names_match_the_engine():
+    assert {*sweep_settings.ORDERS} == {order.value for order in Order}
+    assert sweep_settings.NAN == NAN

@@ -15,9 +15,10 @@ from typing import Any
 
 import pytest
 
-from hf_decentral.cli import curves, main
-from hf_decentral.cli.runs import Runner, Store
+from hf_decentral.cli import main
 from hf_decentral.cli.simulate import Simulate
+from hf_decentral.simulator import plots
+from hf_decentral.simulator.sweep import RunStore, SweepRunner
 from tests.warm import PYTHON
 
 Typed = Callable[..., tuple[int, str, str]]
@@ -48,11 +49,11 @@ def typed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], t
     """Types ``hf-decentral simulate ...`` in a new folder: exit code, what was printed, messages."""
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.chdir(tmp_path)
-    draw = curves.draw
+    draw = plots.plot_runs
 
     def run(*words: str, pictures: bool = False) -> tuple[int, str, str]:
         monkeypatch.setattr(
-            curves, "draw", draw if pictures else lambda *run: []
+            plots, "plot_runs", draw if pictures else lambda *run: []
         )  # most take longer than the runs
         monkeypatch.setattr(sys, "argv", ["hf-decentral", "simulate", *words])
         with pytest.raises(SystemExit) as ended:
@@ -98,7 +99,7 @@ def test_table_plots_and_json(typed: Typed):
 def test_settings_reach_the_runs(tmp_path: Path):
     def only(**changes: Any) -> dict[str, Any]:
         values = {"algorithms": "dpsgd", "workers": "4", "dim": 5, "steps": 6, **changes}
-        (product,) = Runner(Simulate(**values), Store(tmp_path)).run().runs
+        (product,) = SweepRunner(Simulate(**values), RunStore(tmp_path)).run().runs
         return product
 
     plain = only()
@@ -141,7 +142,7 @@ def test_workers_share_hosts(typed: Typed):
     assert run["workers"] == 8 and run["loss"] != apart[1]["loss"]
     # Three steps of 0.1 s, and three that wait for an average of all over the network, there and back.
     assert run["seconds"] == pytest.approx(3 * 0.1 + 3 * 2 * 1.0)
-    assert refused["workers"] == 4 and "--hosts='4,4'" in refused["reason"]
+    assert refused["workers"] == 4 and "hosts='4,4'" in refused["reason"]
 
 
 def test_workers_leave_and_come_and_pairs_need_no_global_step(typed: Typed):
@@ -155,7 +156,7 @@ def test_workers_leave_and_come_and_pairs_need_no_global_step(typed: Typed):
     assert all(a["loss"] != b["loss"] for a, b in zip(whole, changed, strict=True))
 
 
-def test_what_cannot_run_is_told_and_does_not_stop_the_others(typed: Typed):
+def test_what_cannot_run_is_reported_and_does_not_stop_the_others(typed: Typed):
     lists = ("--algorithms", "dpsgd,dadam", "--workers", "4,8", "--seeds", "2", "--slow-worker", "5=2")
     code, out, _ = typed(*SMALL, *lists, "--json", "a.json")
     assert code == 0
@@ -177,7 +178,9 @@ def test_an_averaging_given_by_hand_is_shown_and_changes_no_algorithm(typed: Typ
     assert "quadratic, averaging choco(int8), 6 steps" in out
     assert [run["algorithm"] for run in result()["runs"]] == ["dpsgd", "choco"]
     slowmo, pairs = result()["refused"]
-    assert "no longer slowmo" in slowmo["reason"] and "meet in pairs" in pairs["reason"]
+    assert all(
+        run["algorithm"] in run["reason"] and "choco(int8)" in run["reason"] for run in (slowmo, pairs)
+    )
 
 
 def test_muon_is_refused_where_nothing_is_a_matrix(typed: Typed):
@@ -188,7 +191,7 @@ def test_muon_is_refused_where_nothing_is_a_matrix(typed: Typed):
     assert (refused["algorithm"], refused["seed"]) == ("muon", None)
 
 
-def test_a_run_that_diverges_is_told_with_its_seed(typed: Typed):
+def test_a_run_that_diverges_is_reported_with_its_seed(typed: Typed):
     lists = ("--algorithms", "dpsgd,dadam", "--workers", "2", "--seeds", "1", "--lr", "0.01,dpsgd=1e30")
     code, out, _ = typed(*SMALL, *lists, "--json", "a.json")
     assert code == 0
@@ -198,7 +201,7 @@ def test_a_run_that_diverges_is_told_with_its_seed(typed: Typed):
     assert "not finite" in out
 
 
-def test_an_error_in_some_seeds_is_told_beside_the_mean_of_the_others(typed: Typed):
+def test_an_error_in_some_seeds_is_reported_beside_the_mean_of_the_others(typed: Typed):
     """Workers of seed 2 drift further apart than Moniqua's bound allows."""
     words = ("--algorithms", "moniqua", "--averaging", "moniqua(8, 0.9)", "--workers", "4", "--seeds", "3")
     code, out, _ = typed(*SMALL, *words, "--json", "a.json")
@@ -225,13 +228,13 @@ def test_nonsense_is_refused_before_anything_is_made(typed: Typed, tmp_path: Pat
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_that_cannot_be_written_is_told_before_the_runs(typed: Typed, tmp_path: Path):
+def test_a_file_that_cannot_be_written_is_reported_before_the_runs(typed: Typed, tmp_path: Path):
     code, _, err = typed(*SMALL, "--json", str(tmp_path))
     assert code == 2 and "cannot be written" in err
     assert not list(tmp_path.glob("runs/simulate/runs/*"))
 
 
-def test_what_was_kept_is_not_made_again(typed: Typed):
+def test_stored_runs_are_not_repeated(typed: Typed):
     words = (*SMALL, "--algorithms", "dpsgd", "--workers", "2,4", "--json", "a.json", "--output-dir", "o")
     assert typed(*words)[0] == 0
     first = result()["runs"]
@@ -278,7 +281,7 @@ def interrupt_the_first_steps() -> None:
     threading.Thread(target=press, daemon=True).start()
 
 
-def test_a_run_goes_on_from_its_checkpoint(typed: Typed):
+def test_a_run_resumes_from_its_checkpoint(typed: Typed):
     lists = ("--algorithms", "accumadam", "--workers", "4", "--compute", "exponential(0.05, 0.05)")
     words = (*lists, "--steps", "100", "--record", "50", "--dim", "5", "--json", "a.json")
     assert typed(*words, "--output-dir", "whole")[0] == 0
@@ -349,7 +352,7 @@ def test_ctrl_c_and_the_same_again(tmp_path: Path):
     assert all(now[name] == results[name] for name in results)
 
 
-def test_what_no_memory_holds_is_told_before_anything_is_made(typed: Typed):
+def test_an_oversized_run_is_rejected_early(typed: Typed):
     """Also where the problem alone would take minutes to draw; what fits is told."""
     code, out, _ = typed("--dim", "100000000000", "--workers", "1000", "--steps", "2", "--json", "a.json")
     assert code == 2

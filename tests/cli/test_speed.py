@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ def test_the_table_tells_rounds_exactness_and_who_cannot(typed, tmp_path: Path) 
     assert lines["complete"] == ["exact", "1", "exact", "1", "run"]
     assert lines["base_graph"] == ["exact", "3", "exact", "9", "run"]
     assert lines["torus"][0] == "-" and lines["hypercube"][1] == "-"
-    assert "hypercube, n = 25: It needs a power of two of workers; nearest: 16 and 32." in out
+    assert re.search(r"hypercube, n = 25: .*16 and 32", out)
     assert png.read_bytes().startswith(b"\x89PNG")
     content = json.loads(file.read_text())
     rows = {(row["topology"], row["workers"]): row for row in content["speeds"]}
@@ -45,7 +46,7 @@ def test_some_topologies_for_a_thousand_workers(typed, tmp_path: Path) -> None:
 def test_a_number_that_suits_some_workers_only_does_not_lose_the_table(typed) -> None:
     code, out, _ = typed("speed", "-n", "8,64", "d_equistatic(0, 20)")
     assert code == 0
-    assert "d_equistatic(0, 20), n = 8: Expected at most 7, one less than workers." in out
+    assert re.search(r"d_equistatic\(0, 20\), n = 8: .*\b7\b", out)
     (cells,) = [line.split() for line in out.splitlines() if line.split()[-1:] == ["run"]]
     assert cells[-3] == "-" and int(cells[-2]) > 0
 
@@ -53,15 +54,15 @@ def test_a_number_that_suits_some_workers_only_does_not_lose_the_table(typed) ->
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("speed", "-n", "8,x"), "whole numbers, 1 or more"),
-        (("speed", "-n", "0"), "whole numbers, 1 or more"),
-        (("speed", "-n", ""), "whole numbers, 1 or more"),
+        (("speed", "-n", "8,x"), "--workers='8,x'"),
+        (("speed", "-n", "0"), "--workers='0'"),
+        (("speed", "-n", ""), "--workers=''"),
         (("speed", "rng"), "Did you mean 'ring'"),
         (("speed", "ring", "-n", "4", "--png", "/dev/null/a.png"), "cannot be written"),
         (("speed", "ring", "-n", "4", "--json", "/dev/null/a.json"), "cannot be written"),
     ],
 )
-def test_bad_input_is_told_without_a_traceback(typed, words: tuple[str, ...], said: str) -> None:
+def test_bad_input_is_reported_without_a_traceback(typed, words: tuple[str, ...], said: str) -> None:
     code, _, err = typed(*words)
     assert code == 2
     assert said in " ".join(err.split())

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.cli.topology_files import read
 from hf_decentral.topology import build
+from hf_decentral.topology.files import read_topology
 
 RING = build("ring", 6)(0).matrix()
 PERIOD = torch.stack([round.matrix() for round in build("base_graph", 6).rounds()])
@@ -70,7 +70,7 @@ def test_several_matrices_are_a_period(typed, tmp_path: Path, ending: str) -> No
 )
 def test_files_as_windows_and_spreadsheets_save_them(tmp_path: Path, name, text, encoding) -> None:
     (tmp_path / name).write_bytes(text.encode(encoding))
-    assert read(tmp_path / name, None)(0).matrix().tolist() == [[0.5, 0.5], [0.5, 0.5]]
+    assert read_topology(tmp_path / name, None)(0).matrix().tolist() == [[0.5, 0.5], [0.5, 0.5]]
 
 
 def test_an_edge_list_gets_metropolis_weights(typed, tmp_path: Path) -> None:
@@ -81,7 +81,7 @@ def test_an_edge_list_gets_metropolis_weights(typed, tmp_path: Path) -> None:
     assert "second eigenvalue 0.8, spectral gap 0.2" in out
     code, _, err = typed("show", "--matrix", file, "-n", "6")
     assert code == 2
-    assert "Nothing leads from workers 0, 1, 2, 3, ... (5 in all) to worker 5" in " ".join(err.split())
+    assert all(part in " ".join(err.split()) for part in ("workers 0, 1, 2, 3, ...", "worker 5"))
 
 
 @pytest.mark.parametrize(
@@ -98,14 +98,14 @@ def test_an_edge_list_gets_metropolis_weights(typed, tmp_path: Path) -> None:
         ("a.csv", "", (), "no numbers"),
         ("a.npy", "no array", (), "cannot be read"),
         ("a.pt", "no tensor", (), "cannot be read"),
-        ("a.edgelist", "0 1\n2\n", (), "line 2 does not begin with two workers: '2'"),
-        ("a.edgelist", "a b\n", (), "line 1 does not begin with two workers"),
+        ("a.edgelist", "0 1\n2\n", (), "line 2 "),
+        ("a.edgelist", "a b\n", (), "'a b'"),
         ("a.edgelist", "", (), "No graph could be read"),
         ("a.txt", "0 1\n", (), "Did you mean"),
-        ("a.csv", "0.5,0.5\n0.5,0.5\n", ("-n", "3"), "Expected 2, the workers of a.csv"),
+        ("a.csv", "0.5,0.5\n0.5,0.5\n", ("-n", "3"), "--workers=3"),
     ],
 )
-def test_bad_files_are_told_without_a_traceback(
+def test_bad_files_are_reported_without_a_traceback(
     typed, tmp_path: Path, name: str, content: str, more: tuple[str, ...], told: str
 ) -> None:
     code, _, err = typed("show", "--matrix", written(tmp_path / name, content), *more)

@@ -15,9 +15,9 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.lockstep import Simulation, arguments_of, plan_of
-from hf_decentral.simulator.results import Setup, optimizer_of
-from hf_decentral.simulator.shards import split
+from hf_decentral.simulator.lockstep import Simulation, build_plan, make_arguments
+from hf_decentral.simulator.results import Setup, make_optimizer_factory
+from hf_decentral.simulator.shards import split_samples
 from tests.processes import run
 
 WORKERS, STEPS, PERIOD = 4, 7, 3
@@ -48,7 +48,7 @@ def fitting(topology: str) -> list[str]:
     results = []
     for name in SYNCHRONOUS:
         with suppress(SettingsError):
-            plan_of(arguments_of(setup(name, topology)))
+            build_plan(make_arguments(setup(name, topology)))
             results.append(name)
     return results
 
@@ -59,10 +59,12 @@ def one_worker(worker: int, topology: str, whole: bool) -> dict[str, Any]:
     for name in fitting(topology):
         chosen = setup(name, topology, whole)
         given, model = chosen.problem, copy.deepcopy(chosen.problem.model)
-        shards = split(given, WORKERS, chosen.skew, chosen.seed)
-        optimizer = decentralize(optimizer_of(chosen.algorithm)(model), model=model, **arguments_of(chosen))
+        shards = split_samples(given, WORKERS, chosen.skew, chosen.seed)
+        optimizer = decentralize(
+            make_optimizer_factory(chosen.algorithm)(model), model=model, **make_arguments(chosen)
+        )
         for step in range(STEPS):
-            samples = shards.batch(step, chosen.batch)[worker]
+            samples = shards.draw_batch(step, chosen.batch)[worker]
             optimizer.zero_grad()
             loss = given.loss(model(given.train[0][samples]), given.train[1][samples])
             loss.backward()

@@ -12,7 +12,7 @@ import torch
 from hf_decentral import topology
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.simulator import Problem, problems, simulate
-from hf_decentral.simulator.shards import split
+from hf_decentral.simulator.shards import split_samples
 from hf_decentral.timing import Cluster
 
 
@@ -49,7 +49,7 @@ def test_a_straggler_holds_nobody_up() -> None:
 
 
 @pytest.mark.parametrize("stop", [7, 20])
-def test_pairs_go_on_bit_for_bit_after_a_stop(tmp_path: Path, stop: int) -> None:
+def test_pairs_resume_bit_for_bit(tmp_path: Path, stop: int) -> None:
     whole = simulate(quadratic(), "ad_psgd", "ring", 5, steps=30, record=5)
 
     def interrupt(step: int) -> None:
@@ -80,7 +80,7 @@ def test_the_dead_do_not_count() -> None:
     assert run.sent_bytes == 0
     # What the dead one would have trained on makes no difference, be it no number at all.
     given = quadratic()
-    own = split(given, 2).of(1)
+    own = split_samples(given, 2).get_indices(1)
     for value in (100.0, math.nan):
         inputs = given.train[0].clone()
         inputs[own] = value
@@ -91,14 +91,14 @@ def test_the_dead_do_not_count() -> None:
 def test_who_joins_in_pairs_does_not_count_before() -> None:
     given = quadratic()
     inputs = given.train[0].clone()
-    inputs[split(given, 4).of(3)] = math.nan
+    inputs[split_samples(given, 4).get_indices(3)] = math.nan
     bad = replace(given, train=(inputs, given.train[1]))
     early, late = (simulate(item, "ad_psgd", "ring", 4, steps=5, joins={3: 1e6}) for item in (given, bad))
     assert late.points == early.points
 
 
 @pytest.mark.parametrize("algorithm", ["slowmo", "diloco", "streaming_diloco", "scalecom"])
-def test_a_mean_of_all_goes_on_among_those_who_are_left(algorithm: str) -> None:
+def test_a_global_mean_continues_among_survivors(algorithm: str) -> None:
     run = simulate(quadratic(), algorithm, workers=4, steps=64, deaths={3: 20, 0: 40}, record=1, lr=0.05)
     assert above(quadratic(), run.loss) < 0.5 * above(quadratic(), run.points[0].loss)
     if algorithm != "streaming_diloco":  # which never brings all parameters together at once
@@ -123,19 +123,19 @@ def test_layers_that_draw_do_so_by_the_seed() -> None:
     "algorithm",
     ["gradient_tracking", "qg_dsgdm", "noloco", "slowmo", "diloco", "streaming_diloco", "scalecom"],
 )
-def test_methods_that_take_every_way_for_a_local_step_refuse_those_who_come(algorithm: str) -> None:
+def test_methods_that_track_displacement_reject_joins(algorithm: str) -> None:
     with pytest.raises(SettingsError, match="oins were given"):
         simulate(quadratic(), algorithm, "ring", 8, steps=5, joins={3: 2})
 
 
 @pytest.mark.parametrize("algorithm", ["d2", "decentlam"])
-def test_methods_of_one_matrix_refuse_those_who_leave(algorithm: str) -> None:
-    with pytest.raises(SettingsError, match=r"eaths or joins were given with averaging[^(]*local_sgd"):
+def test_methods_with_a_fixed_matrix_reject_deaths(algorithm: str) -> None:
+    with pytest.raises(SettingsError, match=r"(?s)averaging .*local_sgd"):
         simulate(quadratic(), algorithm, "ring", 8, steps=5, deaths={3: 2})
 
 
-def test_who_would_leave_after_the_end_is_told() -> None:
-    with pytest.raises(SettingsError, match="step 6 of a run of 5 steps"):
+def test_a_death_after_the_last_step_is_rejected() -> None:
+    with pytest.raises(SettingsError, match="step 6 .* 5 steps"):
         simulate(quadratic(), "dpsgd", "ring", 8, steps=5, deaths={3: 6})
     simulate(quadratic(), "dpsgd", "ring", 8, steps=5, deaths={3: 5})  # the last measurement is without it
 

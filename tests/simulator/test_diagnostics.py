@@ -12,7 +12,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers.algorithms import build
 from hf_decentral.simulator import Problem, problems, simulate
 from hf_decentral.simulator.deadline import with_deadline
-from hf_decentral.simulator.diagnostics import measure
+from hf_decentral.simulator.diagnostics import measure_diagnostics
 from hf_decentral.simulator.lockstep import Simulation
 from hf_decentral.simulator.results import Setup
 from hf_decentral.timing import Cluster
@@ -30,7 +30,7 @@ def test_diagnostics_on_polynomials(scale):
     x = 2 + scale * torch.tensor([-1, -1, 2]).double().view(3, 1, 1)
     variance, third = 2 * scale**2, 2 * scale**3
     gradients = (Simulation(power(n, torch.ones(9))).gradients for n in (3, 4))
-    cubic, quartic = (measure(g, {"weight": x}, g.samples(0), 0.1) for g in gradients)
+    cubic, quartic = (measure_diagnostics(g, {"weight": x}, g.draw_samples(0), 0.1) for g in gradients)
     expected = {"sharpness": 2 * variance + third / 3, "sam_error": 0}
     expected |= {"effective_lr": 0.1 * (1 + variance / 4), "gossip_noise": (0.1 * variance) ** 2}
     assert cubic == pytest.approx(expected, abs=1e-12)
@@ -51,7 +51,7 @@ def test_a_deadline_cuts_batches_and_the_step_short():
     setup = replace(setup, algorithm=replace(setup.algorithm, deadline=True))
     run = Simulation(setup, cluster=with_deadline(Cluster("0.1", slow={1: 3, 2: 7}), None, setup))
     run.compute()
-    samples = run.gradients.samples(0).double()
+    samples = run.gradients.draw_samples(0).double()
     expected = [samples[0].mean().item(), samples[1, :2].mean().item(), 0]
     assert run.params["weight"].grad.flatten().tolist() == pytest.approx(expected, abs=1e-12)
     run.step()
@@ -74,7 +74,7 @@ def test_descent_ascent_spirals_outwards():
 
 def test_the_flags_reach_the_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hf_decentral.cli.curves.ACROSS", ())  # plots take seconds
+    monkeypatch.setattr("hf_decentral.simulator.plots.X_AXES", ())  # plots take seconds
     command = "simulate --workers 4 --steps 2 --slow-worker 0=5 --json a.json --resume "
     for flags, seconds in (
         ("--algorithms lock_free_sgd --averaging server(4) --period 1", [1]),
@@ -90,7 +90,7 @@ def test_the_flags_reach_the_runs(tmp_path, monkeypatch):
 
 def test_a_run_with_another_delay_is_not_taken_from_the_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hf_decentral.cli.curves.ACROSS", ())
+    monkeypatch.setattr("hf_decentral.simulator.plots.X_AXES", ())
     command = "simulate --problem quadratic --algorithms local_sgd --period 4 --workers 4 --steps 10 --resume"
     distances = []
     for delay in (None, 0, 3):

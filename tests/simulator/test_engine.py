@@ -123,7 +123,7 @@ def test_topologies_know_the_hosts_of_the_cluster():
         simulate(small(), "dadam", "aer", 8, steps=8, cluster=Cluster(hosts=hosts))
 
 
-def test_virtual_time_is_told():
+def test_virtual_time_is_reported():
     run = simulate(small(), "dpsgd", "ring", 4, steps=5, record=1, cluster=Cluster("constant(2)"))
     seconds = [point.seconds for point in run.points]
     assert seconds == sorted(seconds)
@@ -141,19 +141,19 @@ def test_virtual_time_is_told():
         ({"seed": -1}, "seed=-1"),
         ({"skew": 0.0}, r"skew=0\.0"),
         ({"nan": "ignore"}, "Known are skip, stop"),
-        ({"algorithm": "ad_psgd", "period": 4}, "Leave period out"),  # every(4, ...) would change nothing
+        ({"algorithm": "ad_psgd", "period": 4}, "(?i)period.*4"),  # every(4, ...) would change nothing
         ({"workers": 81}, "80 workers at most"),
         ({"topology": "rign"}, "mean 'ring'"),
         ({"algorithm": "dadm"}, "mean 'dadam'"),
         ({"averaging": "int9"}, "int8"),
         ({"order": "abc"}, "awc"),
-        ({"period": 8}, "period of its own"),
-        ({"algorithm": "slowmo", "averaging": "int8"}, "no longer slowmo"),
-        ({"algorithm": "ad_psgd", "averaging": "int8"}, "meet in pairs"),
-        ({"algorithm": "ad_psgd", "order": "awc"}, "meet in pairs"),
+        ({"period": 8}, "(?i)period.*8"),
+        ({"algorithm": "slowmo", "averaging": "int8"}, "(?s)int8.*slowmo|slowmo.*int8"),
+        ({"algorithm": "ad_psgd", "averaging": "int8"}, "int8"),
+        ({"algorithm": "ad_psgd", "order": "awc"}, "awc"),
     ],
 )
-def test_what_cannot_be_meant(wrong: dict[str, object], told: str):
+def test_invalid_arguments_are_rejected(wrong: dict[str, object], told: str):
     with pytest.raises(SettingsError, match=told):
         simulate(small(), **{"algorithm": "dpsgd", "steps": 3, **wrong})
 

@@ -8,11 +8,13 @@ import pytest
 import torch
 
 from hf_decentral import topology
-from hf_decentral.cli.simulation import Simulation
 from hf_decentral.errors import SettingsError
-from hf_decentral.simulator import events, problems, simulate
-from hf_decentral.simulator.base import Problem, seeded
-from hf_decentral.timing import Cluster, Replicas, neighbours
+from hf_decentral.simulator import event_rules, problems, simulate
+from hf_decentral.simulator.base import Problem, seed_torch
+from hf_decentral.simulator.members import find_neighbours
+from hf_decentral.simulator.pairs import Replicas
+from hf_decentral.simulator.sweep_settings import SweepSettings
+from hf_decentral.timing import Cluster
 
 NAMES = ["swarm_sgd", "adsgd", "layup", "lock_free_sgd", "large_delay_sgd"]
 QUADRATIC = problems.build("quadratic", 4, samples=40, dtype=torch.float64)
@@ -21,12 +23,12 @@ TARGETS = torch.tensor([[1.0, 2], [-3, 0], [4, 1], [0, -7]], dtype=torch.float64
 
 
 def rule(text, x, lr, cluster=EQUAL, period=1, gradient=lambda x, workers, steps: x.clone()):
-    row, arguments = events.read(text)
+    row, arguments = event_rules.parse_rule(text)
     ring = topology.build("ring", len(x))
     replicas = Replicas(x, gradient, lambda worker, g: x[worker].sub_(lr * g))
-    queue = row.make(cluster, neighbours(ring))
-    queue.bind(replicas, ring, period, [slice(0, 1), slice(1, 2)])
-    queue.prepare(*arguments)
+    queue = row.make(cluster, find_neighbours(ring))
+    queue.attach_replicas(replicas, ring, period, [slice(0, 1), slice(1, 2)])
+    queue.init_state(*arguments)
     return queue, lambda **until: queue.drive(replicas, **until)
 
 
@@ -105,7 +107,7 @@ def test_the_stability_bound_of_a_constant_delay(delay, factor):
     assert x.norm() > 10 if factor > 1 else x.norm() < 0.1
 
 
-@pytest.mark.parametrize("growth", events.DELAYS)
+@pytest.mark.parametrize("growth", event_rules.DELAYS)
 def test_the_rates_for_large_delays(growth):
     queue, drive = rule(f"decaying_server({growth}, 1)", ones(2), 0.2)
     drive(updates=10)
@@ -126,7 +128,7 @@ def test_messages_share_a_slow_link(text, copies):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_resume_is_exact_with_messages_in_flight_deaths_and_joins(name, tmp_path):
-    with seeded(0):
+    with seed_torch(0):
         model, x = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)), torch.randn(40, 2)
     arguments = Problem("two layers", model, torch.nn.functional.mse_loss, (x, x), (x, x)), name, "ring", 4
     how = {"steps": 12, "record": 6, "cluster": UNEQUAL, "deaths": {1: 4.2, 2: 3}, "joins": {1: 4.3, 2: 14}}
@@ -167,8 +169,8 @@ def test_an_idle_round_of_a_graph_is_no_schedule():
 
 
 def test_ad_psgd_still_takes_a_schedule_with_a_warning():
-    [warning] = Simulation(algorithms="ad_psgd", topology="every(8, ring)").without_effect()
-    assert "no effect on ad_psgd" in warning and not Simulation(algorithms="ad_psgd").without_effect()
+    [warning] = SweepSettings(algorithms="ad_psgd", topology="every(8, ring)").list_ignored_flags()
+    assert "no effect on ad_psgd" in warning and not SweepSettings(algorithms="ad_psgd").list_ignored_flags()
 
 
 def test_a_long_period_does_not_cost_swarm_its_neighbours():

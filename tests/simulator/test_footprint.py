@@ -18,8 +18,8 @@ RUN = """
 import re, sys
 from pathlib import Path
 from hf_decentral.simulator import problems, footprint
-from hf_decentral.simulator.lockstep import Simulation, arguments_of, plan_of
-from hf_decentral.simulator.results import Setup, optimizer_of
+from hf_decentral.simulator.lockstep import Simulation, make_arguments, build_plan
+from hf_decentral.simulator.results import Setup, make_optimizer_factory
 from hf_decentral import algorithms
 
 def peak():
@@ -28,7 +28,8 @@ def peak():
 
 problem = problems.build("quadratic", int(sys.argv[2]))
 setup = Setup(problem, algorithms.build(sys.argv[1]), "ring", 64, 1)
-told = footprint.check(problem.model, optimizer_of(setup.algorithm), plan_of(arguments_of(setup)))
+plan = build_plan(make_arguments(setup))
+told = footprint.check_memory(problem.model, make_optimizer_factory(setup.algorithm), plan)
 before = peak()
 simulation = Simulation(setup)
 for _ in range(2):
@@ -53,14 +54,14 @@ def measured(algorithm: str, dim: int) -> tuple[int, int, int]:
     return output, took, whole
 
 
-def test_64_workers_of_a_million_parameters_take_what_is_told_and_less_than_6_gb():
+def test_64_workers_of_a_million_parameters_take_what_is_reported_and_less_than_6_gb():
     output, took, whole = measured("accumadamw", 1_000_000)
     assert whole < 6e9
     assert 0.6 * output < took < 1.15 * output
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ad_psgd"])
-def test_what_does_not_fit_is_told_with_what_would(algorithm: str):
+def test_what_does_not_fit_is_reported_with_what_would(algorithm: str):
     dim = 1_000_000
     free = psutil.virtual_memory().available
     workers = max(2, 10 * free // (28 * dim))  # seven times four bytes of each parameter, ten times over

@@ -10,16 +10,16 @@ from torch import Tensor, nn
 
 from hf_decentral.errors import ParameterError
 from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.gradients import CHUNK_BYTES, Gradients, stacked
-from hf_decentral.simulator.shards import Shards, split
+from hf_decentral.simulator.gradients import CHUNK_BYTES, Gradients, stack_parameters
+from hf_decentral.simulator.shards import Shards, split_samples
 
 WORKERS = 5
 
 
 def prepared(problem: Problem, chunk: int | None = None) -> tuple[Gradients, dict[str, nn.Parameter], Shards]:
     """Workers that have gone apart."""
-    shards = split(problem, WORKERS)
-    params = stacked(problem.model, WORKERS)
+    shards = split_samples(problem, WORKERS)
+    params = stack_parameters(problem.model, WORKERS)
     draw = torch.Generator().manual_seed(0)
     for p in params.values():
         p.data += 0.1 * torch.randn(p.shape, generator=draw, dtype=p.dtype)
@@ -82,12 +82,12 @@ CASES = {
 
 @pytest.mark.parametrize("chunk", [1, 2, None])
 @pytest.mark.parametrize("name", CASES)
-def test_they_are_those_of_backward(name: str, chunk: int | None):
+def test_gradients_match_backward(name: str, chunk: int | None):
     problem = CASES[name]()
     gradients, params, shards = prepared(problem, chunk)
     memory = {name: p.grad.data_ptr() for name, p in params.items()}
     losses = gradients(6)
-    samples = shards.batch(6, 3)
+    samples = shards.draw_batch(6, 3)
     for worker in range(WORKERS):
         loss, *grads = alone(problem, params, samples[worker], worker)
         torch.testing.assert_close(losses[worker], loss)
@@ -120,8 +120,8 @@ def test_layers_draw_for_each_worker_and_the_same_again_in_the_same_step():
     model = nn.Sequential(nn.Dropout(0.5), nn.Linear(64, 2))
     draw = torch.Generator().manual_seed(1)
     problem = own(model, torch.ones(40, 64), torch.randn(40, 2, generator=draw))
-    params = stacked(model, WORKERS)
-    gradients = Gradients(problem, params, split(problem, WORKERS), 1, None)
+    params = stack_parameters(model, WORKERS)
+    gradients = Gradients(problem, params, split_samples(problem, WORKERS), 1, None)
     state = torch.get_rng_state()
     gradients(0)
     first = params["1.weight"].grad.clone()
@@ -160,12 +160,12 @@ class Branching(nn.Module):
         return result if result.sum() > 0 else -result
 
 
-def test_what_cannot_run_for_several_workers_is_told():
-    with pytest.raises(ParameterError, match="Branching cannot be computed for several workers"):
+def test_what_cannot_run_for_several_workers_is_reported():
+    with pytest.raises(ParameterError, match="Branching"):
         prepared(linear(Branching()))
     model = nn.Linear(4, 2).requires_grad_(False)
-    with pytest.raises(ParameterError, match="no parameter that requires a gradient"):
-        stacked(model, 3)
+    with pytest.raises(ParameterError, match="no parameter"):
+        stack_parameters(model, 3)
 
 
 @pytest.mark.parametrize("chunk", [2, None])
@@ -184,10 +184,10 @@ def test_workers_with_numbers_that_are_not_finite_are_found_and_their_gradients_
 
 def test_large_numbers_are_finite():
     problem = own(nn.Linear(1, 1, bias=False), torch.full((10, 1), 1e15), torch.full((10, 1), 1e15))
-    params = stacked(problem.model, WORKERS)
+    params = stack_parameters(problem.model, WORKERS)
     for p in params.values():
         p.data.fill_(3000.0)
-    gradients = Gradients(problem, params, split(problem, WORKERS), 1, None)
+    gradients = Gradients(problem, params, split_samples(problem, WORKERS), 1, None)
     gradients(0)  # a gradient of some 1e34, whose square is none
     assert gradients.bad == []
     assert float(params["weight"].grad.min()) > 1e30

@@ -12,9 +12,9 @@ from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import Problem, problems
 from hf_decentral.simulator.lockstep import Simulation
+from hf_decentral.simulator.members import Members
 from hf_decentral.simulator.results import Setup
-from hf_decentral.simulator.shards import split
-from hf_decentral.timing import Members
+from hf_decentral.simulator.shards import split_samples
 
 WORKERS, STEPS, RATE = 6, 12, 0.3
 
@@ -45,10 +45,10 @@ def rule(order: str, name: str, skew: float | None) -> Tensor:
     """D-PSGD by matrices."""
     given = problem()
     rounds = topology.build(name, WORKERS)
-    shards = split(given, WORKERS, skew, 1)
+    shards = split_samples(given, WORKERS, skew, 1)
     x = given.model.x.detach().expand(WORKERS, -1).clone()
     for step in range(STEPS):
-        matrix, samples = rounds(step).matrix(), shards.batch(step, given.batch)
+        matrix, samples = rounds(step).matrix(), shards.draw_batch(step, given.batch)
         if order == "atc":
             x = matrix @ (x - RATE * gradients(given, x, samples))
         elif order == "cta":
@@ -72,10 +72,10 @@ def test_dpsgd_is_the_rule_with_matrices(order: str, name: str, skew: float | No
 def test_complete_rounds_after_the_step_are_centralized_training():
     given = problem()
     simulation = simulated(Setup(given, plain("atc", optimizer="sgd"), "complete", WORKERS, 2, seed=4))
-    shards = split(given, WORKERS, None, 4)
+    shards = split_samples(given, WORKERS, None, 4)
     x = given.model.x.detach().clone()
     for step in range(STEPS):
-        x -= RATE * gradients(given, x.expand(WORKERS, -1), shards.batch(step, 2)).mean(0)
+        x -= RATE * gradients(given, x.expand(WORKERS, -1), shards.draw_batch(step, 2)).mean(0)
     for own in simulation.params["x"].detach():
         torch.testing.assert_close(own, x, rtol=1e-12, atol=1e-12)
     assert simulation.handle.distance() < 1e-12
@@ -98,11 +98,11 @@ def problem_loss(given: Problem) -> Tensor:
 def test_one_worker_is_plain_training():
     given = problem()
     simulation = simulated(Setup(given, algorithms.build("dadam"), "ring", 1, 2))
-    shards, model = split(given, 1), problem().model
+    shards, model = split_samples(given, 1), problem().model
     optimizer = torch.optim.Adam(model.parameters(), lr=0.003)
     for step in range(STEPS):
         optimizer.zero_grad()
-        samples = shards.batch(step, 2)[0]
+        samples = shards.draw_batch(step, 2)[0]
         given.loss(model(given.train[0][samples]), given.train[1][samples]).backward()
         optimizer.step()
     torch.testing.assert_close(simulation.params["x"].detach()[0], model.x.detach(), rtol=1e-12, atol=1e-12)
@@ -150,21 +150,21 @@ def poisoned(sample: int) -> Problem:
     return Problem("own", given.model, given.loss, (inputs, given.train[1]), given.valid, 2)
 
 
-def test_the_worker_with_a_number_that_is_none_is_named():
+def test_a_worker_with_a_nan_gradient_is_named():
     given = poisoned(7)
-    owner = next(w for w in range(WORKERS) if 7 in split(given, WORKERS).of(w))
+    owner = next(w for w in range(WORKERS) if 7 in split_samples(given, WORKERS).get_indices(w))
     with pytest.raises(
         DecentralizedError, match=rf"Worker {owner} of 6 had a loss or gradient .* in step \d+"
     ):
         simulated(Setup(given, plain(), "ring", WORKERS, 2), 60)
 
 
-def test_or_left_out():
+def test_a_non_finite_gradient_can_be_skipped():
     given = poisoned(7)
-    owner = next(w for w in range(WORKERS) if 7 in split(given, WORKERS).of(w))
+    owner = next(w for w in range(WORKERS) if 7 in split_samples(given, WORKERS).get_indices(w))
     simulation = simulated(Setup(given, plain(), "ring", WORKERS, 2, skip=True), 60)
-    shards = split(given, WORKERS)
-    expected = sum(7 in shards.batch(step, 2)[owner] for step in range(60))
+    shards = split_samples(given, WORKERS)
+    expected = sum(7 in shards.draw_batch(step, 2)[owner] for step in range(60))
     assert simulation.skipped == expected > 0
     assert bool(simulation.params["x"].isfinite().all())
     assert simulation.compute() == simulation.compute()  # a mean of finite losses
@@ -176,7 +176,7 @@ def test_when_all_are_lost_nothing_is_left_out():
         simulated(Setup(given, plain(lr=1e300), "ring", WORKERS, 2, skip=True), 9)
 
 
-def test_accuracy_is_told_for_classes():
+def test_accuracy_is_reported_for_classes():
     given = problems.build("logistic", 8, separation=8.0)
     simulation = simulated(Setup(given, plain(lr=0.5), "ring", 4, 16), 60)
     loss, accuracy = simulation.evaluate()

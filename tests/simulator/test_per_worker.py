@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral.optimizers import table
-from hf_decentral.simulator.gradients import stacked
-from hf_decentral.simulator.per_worker import Make, Workers, over
+from hf_decentral.simulator.gradients import stack_parameters
+from hf_decentral.simulator.per_worker import OptimizerFactory, StackedOptimizer, stack_optimizer
 
 WORKERS, STEPS = 4, 9
 IDLE = {0: {3}, 2: {1}, 5: {0, 1}, 6: {1}}  # by step
@@ -31,7 +31,7 @@ def gradient(p: Tensor, worker: int, step: int) -> Tensor:
     return torch.randn(p.shape, generator=draw, dtype=p.dtype)
 
 
-def making(name: str) -> tuple[nn.Module, Make]:
+def making(name: str) -> tuple[nn.Module, OptimizerFactory]:
     torch.manual_seed(0)
     kind, settings = CASES[name]
     return nn.Linear(3, 2).double(), lambda model: table.build(kind, model, **settings)
@@ -52,19 +52,19 @@ def alone(name: str, worker: int) -> list[Tensor]:
 
 @pytest.mark.parametrize("stop", [None, 6])
 @pytest.mark.parametrize("name", CASES)
-def test_they_are_those_of_each_worker_alone(name: str, stop: int | None):
+def test_stacked_optimizers_match_separate_ones(name: str, stop: int | None):
     model, make = making(name)
-    params = stacked(model, WORKERS)
-    optimizer: Workers = over(params, model, make)
+    params = stack_parameters(model, WORKERS)
+    optimizer: StackedOptimizer = stack_optimizer(params, model, make)
     for step in range(STEPS):
         if step == stop:
             file = io.BytesIO()
             torch.save(optimizer.state_dict(), file)
-            optimizer = over(params, model, make)
+            optimizer = stack_optimizer(params, model, make)
             file.seek(0)
             optimizer.load_state_dict(torch.load(file, weights_only=True))
         if step in JOINS:
-            optimizer.renew(JOINS[step])
+            optimizer.reset_worker(JOINS[step])
         optimizer.idle = frozenset(IDLE.get(step, ()))
         for p in params.values():
             p.grad = torch.stack([gradient(p[0], worker, step) for worker in range(WORKERS)])
@@ -76,7 +76,7 @@ def test_they_are_those_of_each_worker_alone(name: str, stop: int | None):
 
 def test_it_stays_an_optimizer_of_its_class():
     model, make = making("sgd")
-    optimizer = over(stacked(model, WORKERS), model, make)
+    optimizer = stack_optimizer(stack_parameters(model, WORKERS), model, make)
     assert isinstance(optimizer, torch.optim.SGD) and type(optimizer).__name__ == "SGD"
     steps: list[int] = []
     optimizer.register_step_post_hook(lambda *_: steps.append(1))
@@ -85,10 +85,10 @@ def test_it_stays_an_optimizer_of_its_class():
     assert type(make(model)) is torch.optim.SGD  # those of others are left alone
 
 
-def test_a_worker_with_an_optimizer_of_its_own_remembers_no_others():
+def test_a_separate_optimizer_holds_only_its_own_row():
     model, make = making("adam")
-    params = stacked(model, WORKERS)
-    optimizer = over(params, model, make)
+    params = stack_parameters(model, WORKERS)
+    optimizer = stack_optimizer(params, model, make)
     for idle in (frozenset[int](), frozenset({1})):
         optimizer.idle = idle
         for p in params.values():

@@ -10,7 +10,7 @@ import torch
 
 from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.networks import VARIABLE
+from hf_decentral.simulator.networks import MNIST_VARIABLE
 
 DIGITS = Path(__file__).resolve().parents[3] / "shared" / "data" / "mnist" / "mnist10k.npz"
 needs_digits = pytest.mark.skipif(not DIGITS.is_file(), reason="../shared/data is absent")
@@ -62,7 +62,7 @@ def test_groups_of_a_quadratic_differ_in_target_and_curvature():
 
 @needs_digits
 @pytest.mark.parametrize("name", ["mnist-mlp", "mnist-cnn"])
-def test_digits_are_normal_and_classes_are_told(name: str):
+def test_digits_are_normal_and_classes_are_reported(name: str):
     problem = problems.build(name)
     inputs, targets = problem.train
     assert inputs.shape == (8000, 1, 28, 28)
@@ -75,16 +75,16 @@ def test_digits_are_normal_and_classes_are_told(name: str):
 def test_a_file_of_digits_may_be_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     path = small_digits(tmp_path / "own.npz")
     assert problems.build("mnist-mlp", data=path).samples == 40
-    monkeypatch.setenv(VARIABLE, str(path))
+    monkeypatch.setenv(MNIST_VARIABLE, str(path))
     assert problems.build("mnist-cnn", dim=2).samples == 40
 
 
-def test_digits_that_are_not_there_or_none(tmp_path: Path):
-    with pytest.raises(DataError, match=VARIABLE):
+def test_missing_or_invalid_mnist_files(tmp_path: Path):
+    with pytest.raises(DataError, match=MNIST_VARIABLE):
         problems.build("mnist-mlp", data=tmp_path / "none.npz")
     broken = tmp_path / "broken.npz"
     broken.write_bytes(b"PK\x03\x04 and no more")
-    with pytest.raises(DataError, match="holds no digits"):
+    with pytest.raises(DataError, match=r"broken\.npz"):
         problems.build("mnist-mlp", data=broken)
     np.savez(tmp_path / "other.npz", x_train=np.zeros(3))
     with pytest.raises(DataError, match="no array 'y_train'"):
@@ -128,7 +128,7 @@ def test_the_seed_alone_decides(name: str):
     assert any(differs)
 
 
-def test_names_and_settings_that_there_are_not():
+def test_unknown_names_and_settings():
     assert problems.names() == ["bilinear", "char-gpt", "logistic", "mnist-cnn", "mnist-mlp", "quadratic"]
     with pytest.raises(SettingsError, match="Did you mean 'quadratic'"):
         problems.build("quadratik")

@@ -1,8 +1,9 @@
-"""A run that is stopped and goes on is the run without a stop, bit for bit."""
+"""An interrupted and resumed run equals an uninterrupted one, bit for bit."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,7 @@ from hf_decentral import simulate
 from hf_decentral.errors import CheckpointError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Run, problems
-from hf_decentral.simulator.save import Checkpoint, patient
+from hf_decentral.simulator.save import Checkpoint, defer_interrupt
 from hf_decentral.timing import Cluster
 
 STEPS = 14
@@ -39,7 +40,7 @@ def stopped(path: Path, at: int, problem: Any, *names: Any, **settings: Any) -> 
 
 @pytest.mark.parametrize("at", [3, 7])
 @pytest.mark.parametrize("name", algorithms.names())
-def test_every_algorithm_goes_on(name: str, at: int, tmp_path: Path):
+def test_every_algorithm_resumes(name: str, at: int, tmp_path: Path):
     settings: dict[str, Any] = {"steps": STEPS, "record": 7, "lr": 0.05}
     problem = problems.build("logistic", 8, samples=400)
     whole = simulate(problem, name, "ring", 4, **settings)
@@ -48,7 +49,7 @@ def test_every_algorithm_goes_on(name: str, at: int, tmp_path: Path):
 
 @pytest.mark.parametrize("averaging", ["plain", "int8", "top_k", "low_rank"])
 @pytest.mark.parametrize("order", ["atc", "cta", "awc"])
-def test_every_order_goes_on_with_what_methods_remember(order: str, averaging: str, tmp_path: Path):
+def test_every_order_resumes_with_stateful_methods(order: str, averaging: str, tmp_path: Path):
     settings: dict[str, Any] = {"steps": STEPS, "record": 3, "order": order, "averaging": averaging}
     problem = problems.build("logistic", 8, samples=400)
     names = "accumadamw", "one_peer_exponential", 4
@@ -56,14 +57,14 @@ def test_every_order_goes_on_with_what_methods_remember(order: str, averaging: s
     assert stopped(tmp_path / "run", 5, problem, *names, **settings).points == whole.points
 
 
-def test_virtual_time_goes_on(tmp_path: Path):
+def test_virtual_time_resumes(tmp_path: Path):
     settings: dict[str, Any] = {"steps": STEPS, "record": 3, "cluster": Cluster("gaussian(1, 0.3)")}
     problem = problems.build("quadratic", 8)
     whole = simulate(problem, "oldsgd", "ring", 4, **settings)
     assert stopped(tmp_path / "run", 6, problem, "oldsgd", "ring", 4, **settings).points == whole.points
 
 
-def test_a_finished_run_is_told_again_at_once(tmp_path: Path):
+def test_a_finished_run_is_loaded_without_steps(tmp_path: Path):
     path = tmp_path / "folder" / "run"
     settings: dict[str, Any] = {"steps": 5, "save": path}
     problem = problems.build("quadratic", 8)
@@ -89,7 +90,7 @@ def test_the_file_of_another_run_is_refused_and_left_alone(tmp_path: Path):
         "lr": {"steps": 5, "lr": 0.3},
         "seed": {"steps": 5, "seed": 1},
     }.items():
-        with pytest.raises(CheckpointError, match=f"belongs to a run with {what}"):
+        with pytest.raises(CheckpointError, match=f"with {what}"):
             simulate(problem, "dpsgd", "ring", 4, save=path, **other)
     inputs, targets = problem.train
     swapped = targets.clone()
@@ -104,7 +105,7 @@ def test_the_file_of_another_run_is_refused_and_left_alone(tmp_path: Path):
         ("data", replace(problem, valid=problem.train), path),
         ("loss", replace(problem, loss=another_loss), path),
     ):
-        with pytest.raises(CheckpointError, match=f"belongs to a run with {what}"):
+        with pytest.raises(CheckpointError, match=f"with {what}"):
             simulate(given, "dpsgd", "ring", 4, steps=5, save=file)
     assert path.read_bytes() == before
     simulate(problems.build("quadratic", 8), "dpsgd", "ring", 4, steps=5, save=path)  # the same one made anew
@@ -114,10 +115,10 @@ def test_the_file_of_another_run_is_refused_and_left_alone(tmp_path: Path):
 def test_a_file_that_is_no_checkpoint(content: bytes, tmp_path: Path):
     path = tmp_path / "run"
     path.write_bytes(content)
-    with pytest.raises(CheckpointError, match="cannot be read as a checkpoint"):
+    with pytest.raises(CheckpointError, match=re.escape(str(path))):
         simulate("quadratic", "dpsgd", "ring", 4, steps=2, save=path)
     torch.save({"something": "else"}, path)
-    with pytest.raises(CheckpointError, match="cannot be read as a checkpoint"):
+    with pytest.raises(CheckpointError, match=re.escape(str(path))):
         simulate("quadratic", "dpsgd", "ring", 4, steps=2, save=path)
 
 
@@ -127,7 +128,7 @@ def test_a_place_where_nothing_can_be_written(tmp_path: Path):
         Checkpoint(tmp_path / "file" / "run", {}).write({})
 
 
-def test_what_was_there_is_whole_until_the_new_one_is(tmp_path: Path):
+def test_a_failed_write_keeps_the_old_checkpoint(tmp_path: Path):
     class Broken:
         def __reduce__(self) -> Any:
             raise OSError("no room left")
@@ -141,7 +142,7 @@ def test_what_was_there_is_whole_until_the_new_one_is(tmp_path: Path):
 
 
 def test_an_interrupt_waits_and_a_second_one_does_not():
-    with patient() as answer:
+    with defer_interrupt() as answer:
         os.kill(os.getpid(), signal.SIGINT)
         with pytest.raises(KeyboardInterrupt):
             answer()

@@ -11,15 +11,15 @@ from torch import Tensor
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
+from hf_decentral.simulator.members import find_neighbours, find_partners
+from hf_decentral.simulator.pairs import Pairs, Replicas
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.members import neighbours, partners
-from hf_decentral.timing.pairs import Pairs, Replicas
 
 NOISY = Cluster("lognormal(1, 0.5)")
 
 
 def graph(name: str, workers: int) -> tuple[tuple[int, ...], ...]:
-    return neighbours(topology.build(name, workers))
+    return find_neighbours(topology.build(name, workers))
 
 
 class Log:
@@ -150,7 +150,7 @@ def test_a_straggler_slows_itself_alone_and_is_stale():
     assert one.seconds == 7 and one.averages == 0 and one.staleness == (0.0, 0)
 
 
-def test_an_exchange_hides_behind_the_computing_until_it_is_longer():
+def test_an_exchange_overlaps_with_compute():
     pair = graph("complete", 2)
     for mb, seconds in ((0.25, 20.0), (1.0, 41.0)):
         # Two exchanges for each step of both, on one link: 0.5 s are hidden, 2 s are not.
@@ -161,7 +161,7 @@ def test_an_exchange_hides_behind_the_computing_until_it_is_longer():
 
 
 def test_only_odd_workers_begin_averages_in_a_split():
-    assert partners(graph("complete", 6), split=True) == [[], [0, 2, 4]] * 3
+    assert find_partners(graph("complete", 6), split=True) == [[], [0, 2, 4]] * 3
 
 
 def test_the_dead_are_never_chosen_and_the_joining_take_a_neighbours_parameters():
@@ -184,7 +184,7 @@ def test_the_dead_are_never_chosen_and_the_joining_take_a_neighbours_parameters(
     assert ("step", 4) in after and ("step", 2) in after  # 2 has one neighbour left, and goes on
 
 
-def test_who_has_nobody_left_goes_on_alone():
+def test_a_worker_without_partners_continues_alone():
     log = Log()
     pairs = Pairs(Cluster("1"), graph("ring", 3), deaths={1: 2.5, 2: 2.5})
     pairs.drive(log, seconds=10)
@@ -203,7 +203,7 @@ def test_gradients_are_asked_for_together():
     assert sum(len(workers) for _, workers, _ in log.of("gradients")) / len(log.of("gradients")) > 20
 
 
-def test_a_run_goes_on_where_it_stood():
+def test_a_run_resumes_from_its_state():
     def run(parts: Sequence[int]) -> tuple[Tensor, Pairs]:
         x = start(5)
         cluster = Cluster("exponential(0.1, 1)", link="8mbit")
@@ -212,17 +212,17 @@ def test_a_run_goes_on_where_it_stood():
         for updates in parts:  # a new driver for each part
             pairs = Pairs(cluster, graph("ring", 5), 3, 2e5, deaths={2: 20.0}, joins={2: 30.0})
             if saved is not None:
-                pairs.load(saved)
+                pairs.load_state_dict(saved)
                 copies = rows.copies
                 rows = quadratics(x)
                 rows.copies.copy_(copies)
             pairs.drive(rows, updates=updates)
-            saved = json.loads(json.dumps(pairs.state()))
+            saved = json.loads(json.dumps(pairs.state_dict()))
         return x, pairs
 
     (whole, one), (parts, other) = run([300]), run([1, 7, 123, 300])
     assert torch.equal(whole, parts)
-    assert one.state() == other.state() and one.seconds > 30
+    assert one.state_dict() == other.state_dict() and one.seconds > 30
 
 
 def quadratics(x: Tensor) -> Replicas:
@@ -242,8 +242,8 @@ def test_training_comes_near_the_optimum_of_all():
     "make",
     [
         lambda: Pairs(Cluster(), [(1,), (0,), (3,), (2,)]),
-        lambda: partners([(2,), (3,), (0,), (1,)], split=True),
-        lambda: partners([(2, 1), (0,), (0,)], split=True),
+        lambda: find_partners([(2,), (3,), (0,), (1,)], split=True),
+        lambda: find_partners([(2, 1), (0,), (0,)], split=True),
         lambda: Pairs(Cluster(), [(1,), (0,)], deaths={0: 1.0, 1: 2.0}),
     ],
 )
@@ -252,7 +252,7 @@ def test_pairs_that_never_bring_all_together(make):
         make()
 
 
-def test_what_cannot_be_meant():
+def test_invalid_arguments_are_rejected():
     with pytest.raises(SettingsError, match="end"):
         Pairs(NOISY, graph("ring", 3)).drive(Log())
     with pytest.raises(SettingsError, match="deaths"):

@@ -8,33 +8,33 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral.cli.runs import Store
 from hf_decentral.errors import SettingsError
 from hf_decentral.files import to_jsonable
+from hf_decentral.simulator.sweep import RunStore
 
 ABOUT = {"algorithm": "dadam", "topology": "ring", "workers": 4, "seed": 0, "lr": 0.1}
 RUN = {"loss": 1.5, "points": [{"step": 0, "loss": 2.0}]}
 
 
 def test_what_is_written_is_read(tmp_path: Path):
-    store = Store(tmp_path / "new" / "folder")
+    store = RunStore(tmp_path / "new" / "folder")
     assert store.read(ABOUT) is None
     assert store.write(ABOUT, RUN) == RUN
-    assert Store(tmp_path / "new" / "folder").read(ABOUT) == RUN
+    assert RunStore(tmp_path / "new" / "folder").read(ABOUT) == RUN
     assert store.read({**ABOUT, "lr": 0.2}) is None
 
 
-def test_a_checkpoint_goes_when_the_run_has_ended(tmp_path: Path):
-    store = Store(tmp_path)
-    store.checkpoint(ABOUT).write_text("half")
+def test_a_finished_run_deletes_its_checkpoint(tmp_path: Path):
+    store = RunStore(tmp_path)
+    store.get_checkpoint_path(ABOUT).write_text("half")
     store.write(ABOUT, RUN)
-    assert not store.checkpoint(ABOUT).exists()
-    store.forget(ABOUT)  # nothing there is no fault
+    assert not store.get_checkpoint_path(ABOUT).exists()
+    store.delete_checkpoint(ABOUT)  # nothing there is no fault
 
 
 @pytest.mark.parametrize("text", ["", '{"about": ', "[]", '{"about": {}, "run": {}}', '{"run": {}}'])
 def test_a_file_that_is_damaged_or_another_run_is_none(tmp_path: Path, text: str):
-    store = Store(tmp_path)
+    store = RunStore(tmp_path)
     store.write(ABOUT, RUN)
     (file,) = (tmp_path / "runs").iterdir()
     file.write_text(text)
@@ -47,7 +47,7 @@ def test_json_has_no_nan():
     json.dumps(result, allow_nan=False)
 
 
-def test_a_folder_that_cannot_be_one(tmp_path: Path):
+def test_an_unwritable_folder_is_rejected(tmp_path: Path):
     (tmp_path / "file").write_text("")
     with pytest.raises(SettingsError, match="cannot be written"):
-        Store(tmp_path / "file")
+        RunStore(tmp_path / "file")

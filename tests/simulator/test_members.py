@@ -7,18 +7,18 @@ import torch
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
+from hf_decentral.simulator.members import Members, find_donors, find_neighbours
 from hf_decentral.timing.clock import Clock, Sent
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.members import Members, givers, neighbours
 
 
 def test_the_neighbours_of_all_rounds_of_a_period():
-    assert neighbours(topology.build("ring", 5)) == ((1, 4), (0, 2), (1, 3), (2, 4), (0, 3))
+    assert find_neighbours(topology.build("ring", 5)) == ((1, 4), (0, 2), (1, 3), (2, 4), (0, 3))
     # Directed: whoever hears somebody is its neighbour too. Distances 1, 2 and 4 of 8.
-    assert neighbours(topology.build("one_peer_exponential", 8))[0] == (1, 2, 4, 6, 7)
-    assert neighbours(topology.build("complete", 1)) == ((),)
+    assert find_neighbours(topology.build("one_peer_exponential", 8))[0] == (1, 2, 4, 6, 7)
+    assert find_neighbours(topology.build("complete", 1)) == ((),)
     both = topology.then(topology.build("ring", 6), 5, topology.build("complete", 6))
-    assert neighbours(both)[0] == (1, 2, 3, 4, 5)
+    assert find_neighbours(both)[0] == (1, 2, 3, 4, 5)
 
 
 def test_who_is_absent_when():
@@ -53,11 +53,11 @@ def test_nothing_changes_where_nobody_comes_or_goes():
 
 
 def test_from_whom_a_worker_that_joins_takes_its_parameters():
-    near = neighbours(topology.build("ring", 5))
-    assert givers(2, near, {2}) == (1, 3)
-    assert givers(2, near, {2, 3}) == (1,)
-    assert givers(2, near, {1, 2, 3}) == (0, 4)
-    assert givers(2, near, {0, 1, 3, 4}) == ()
+    near = find_neighbours(topology.build("ring", 5))
+    assert find_donors(2, near, {2}) == (1, 3)
+    assert find_donors(2, near, {2, 3}) == (1,)
+    assert find_donors(2, near, {1, 2, 3}) == (0, 4)
+    assert find_donors(2, near, {0, 1, 3, 4}) == ()
 
 
 def test_a_clock_of_a_run_in_which_the_slowest_dies():
@@ -72,7 +72,7 @@ def test_a_clock_of_a_run_in_which_the_slowest_dies():
     "wrong",
     [{"deaths": {4: 1}}, {"joins": {-1: 1}}, {"deaths": {0: -1}}, {"deaths": {1: 3}, "joins": {1: 3}}],
 )
-def test_what_cannot_be_meant(wrong: dict):
+def test_invalid_arguments_are_rejected(wrong: dict):
     with pytest.raises(SettingsError):
         Members(4, **wrong)
 
@@ -87,7 +87,7 @@ def test_rounds_come_at_whole_steps_that_are_known():
         Members(4, deaths={3: 2}).present(topology.above(0.1, ring))
 
 
-def test_somebody_must_be_there():
+def test_at_least_one_worker_must_be_present():
     with pytest.raises(TopologyError):
         Members(2, deaths={0: 3, 1: 5})
     with pytest.raises(TopologyError):

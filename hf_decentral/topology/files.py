@@ -17,8 +17,8 @@ from hf_decentral.topology import Topology, custom, from_graph
 _COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?]).*")  # not a spreadsheet's #DIV/0!
 
 
-def read(path: Path, workers: int | None) -> Topology:
-    """Return the topology of a file: an edge list (``.edgelist``), or weights (the other kinds)."""
+def read_topology(path: Path, workers: int | None) -> Topology:
+    """Read a topology from an edge list (``.edgelist``) or from mixing matrices (other extensions)."""
     import numpy as np
     import torch
 
@@ -31,7 +31,7 @@ def read(path: Path, workers: int | None) -> Topology:
     }
     suffix = path.suffix.lower()
     if suffix not in readers:
-        raise unknown_name("ending of a file with weights", path.suffix, readers)
+        raise unknown_name("extension of a weights file", path.suffix, readers)
     try:
         content = readers[suffix](path)
     except (OSError, ValueError, RuntimeError, EOFError, pickle.UnpicklingError, csv.Error) as error:
@@ -57,7 +57,7 @@ def _read_lines(path: Path) -> list[tuple[int, str]]:
 
 
 def _read_edges(path: Path) -> list[tuple[int, int]]:
-    """Return the two workers with which each line begins."""
+    """Return the edges of an edge list: the first two integers of each line."""
     edges = []
     for number, line in _read_lines(path):
         try:
@@ -69,7 +69,7 @@ def _read_edges(path: Path) -> list[tuple[int, int]]:
 
 
 def _read_table(path: Path) -> list[list[float]]:
-    """Return numbers that are separated by semicolons, tabs, commas or spaces."""
+    """Return the rows of a matrix whose cells are separated by semicolons, tabs, commas or spaces."""
     lines = [(number, line) for number, line in _read_lines(path) if not line.startswith("sep=")]
     marks = (mark for mark in ";\t," if all(mark in line.strip() for _, line in lines))
     separator = next(marks, "," if any("," in line for _, line in lines) else " ")
@@ -93,4 +93,4 @@ def _parse_weight(cell: str, line: int) -> float:
     try:
         return float(cell.replace(",", "."))  # no weight is above 1, so a comma cannot group thousands
     except ValueError:
-        raise ValueError(f"line {line} has {cell!r} in the place of a number") from None
+        raise ValueError(f"line {line} has {cell!r} instead of a number") from None

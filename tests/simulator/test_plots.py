@@ -1,4 +1,4 @@
-"""Pictures of simulations: what is put together, told apart and shown."""
+"""Tables and plots of a sweep: grouping, labels, colours and scales."""
 
 from __future__ import annotations
 
@@ -13,9 +13,15 @@ from matplotlib.figure import Figure
 from matplotlib.text import Text
 
 from hf_decentral import pictures
-from hf_decentral.cli import curves
-from hf_decentral.cli.curves import Group, grouped, refusals, spread, table
 from hf_decentral.errors import SettingsError
+from hf_decentral.simulator import plots
+from hf_decentral.simulator.tables import (
+    RunGroup,
+    build_failures_table,
+    build_results_table,
+    format_mean_std,
+    group_runs,
+)
 
 
 def run(algorithm: str = "dpsgd", topology: str = "ring", seed: int = 0, **more: Any) -> dict[str, Any]:
@@ -58,7 +64,7 @@ def shown(figures: list[Figure], runs: list[dict[str, Any]], folder: Path) -> di
     """The figures by the names of their files."""
     figures.clear()
     seeds = len({run["seed"] for run in runs})
-    names = [path.name for path in curves.draw(runs, folder, "logistic, averaging int8", seeds)]
+    names = [path.name for path in plots.plot_runs(runs, folder, "logistic, averaging int8", seeds)]
     return dict(zip(names, figures, strict=True))
 
 
@@ -104,7 +110,7 @@ def looks(axes: Any) -> list[tuple[str, str]]:
     return [(line.get_color(), str(line.get_linestyle())) for line in axes.lines]
 
 
-def test_of_27_algorithms_six_are_told_apart(figures: list[Figure], tmp_path: Path):
+def test_of_27_algorithms_six_are_reported_apart(figures: list[Figure], tmp_path: Path):
     names = [*(f"method{number}" for number in range(24)), "dpsgd", "slowmo", "accumadam"]
     runs = [run(name, skew=skew, losses=(4.0, 2.0, 1.0)) for name in names for skew in (None, 0.1)]
     figure = shown(figures, runs, tmp_path)["loss_bytes.png"]
@@ -123,22 +129,22 @@ def test_of_27_algorithms_six_are_told_apart(figures: list[Figure], tmp_path: Pa
 
 
 @pytest.mark.parametrize(("algorithms", "topologies"), [(10, 1), (1, 10), (2, 5), (3, 3), (5, 2)])
-def test_as_many_as_have_labels_are_told_apart(algorithms: int, topologies: int):
+def test_as_many_as_have_labels_are_reported_apart(algorithms: int, topologies: int):
     runs = [run(f"method{n}", f"graph{k}") for n in range(algorithms) for k in range(topologies)]
-    styles = [repr(sorted(style.items())) for style in curves._styles(grouped(runs)).values()]
+    styles = [repr(sorted(style.items())) for style in plots._assign_styles(group_runs(runs)).values()]
     assert len(set(styles)) == len(styles) == algorithms * topologies
 
 
 def test_a_colour_is_an_algorithm_and_a_dash_a_topology():
-    groups = grouped([run(name, topology) for name in ("dpsgd", "dadam") for topology in ("ring", "aer")])
-    styles = curves._styles(groups)
+    groups = group_runs([run(name, topology) for name in ("dpsgd", "dadam") for topology in ("ring", "aer")])
+    styles = plots._assign_styles(groups)
     assert styles["dpsgd, ring"]["color"] == styles["dpsgd, aer"]["color"] != styles["dadam, aer"]["color"]
     assert styles["dpsgd, aer"]["linestyle"] == styles["dadam, aer"]["linestyle"] != "-"
 
 
 def test_the_topology_that_all_share_is_not_repeated():
     def common(*runs: tuple[str, str]) -> str | None:
-        return curves.common_topology(grouped([run(*item) for item in runs]))
+        return plots.find_common_topology(group_runs([run(*item) for item in runs]))
 
     own = "every(4, complete)"
     assert common(("dpsgd", "ring")) == "ring"
@@ -179,31 +185,31 @@ def test_a_known_optimum_is_taken_from_the_loss(figures: list[Figure], tmp_path:
 def test_a_picture_that_cannot_be_written(tmp_path: Path):
     (tmp_path / "file").write_text("")
     with pytest.raises(SettingsError, match="cannot be written"):
-        curves.draw([run()], tmp_path / "file", "logistic", 1)
+        plots.plot_runs([run()], tmp_path / "file", "logistic", 1)
 
 
 def test_runs_are_put_together_by_all_but_the_seed():
     runs = [run(seed=0), run(seed=1), run(seed=0, lr=0.2), run("dadam"), run(seed=2)]
-    assert [[item["seed"] for item in group.runs] for group in grouped(runs)] == [[0, 1, 2], [0], [0]]
-    assert isinstance(grouped(runs)[0], Group)
+    assert [[item["seed"] for item in group.runs] for group in group_runs(runs)] == [[0, 1, 2], [0], [0]]
+    assert isinstance(group_runs(runs)[0], RunGroup)
 
 
 def test_mean_and_spread_are_those_of_the_sample():
-    assert spread([1.0, 2.0, 3.0]) == "2 ± 1"
-    assert spread([1.25]) == "1.25"
-    assert spread([]) == spread([None]) == "not finite"
+    assert format_mean_std([1.0, 2.0, 3.0]) == "2 ± 1"
+    assert format_mean_std([1.25]) == "1.25"
+    assert format_mean_std([]) == format_mean_std([None]) == "not finite"
 
 
-def test_a_diverged_seed_is_told_and_spoils_no_mean(figures: list[Figure], tmp_path: Path):
+def test_a_diverged_seed_is_reported_and_spoils_no_mean(figures: list[Figure], tmp_path: Path):
     lost = (4.0, None, None)  # not finite: null in JSON
     runs = [run(seed=0), run(seed=1, losses=(4.0, 2.0, 3.0)), run(seed=2, losses=lost)]
     runs += [run("dadam", seed=seed) for seed in (0, 2)]  # seed 1 ended with an error
     runs += [run("muon", seed=seed, losses=lost) for seed in range(3)]
     runs += [run("choco", seed=seed) for seed in range(3)]
-    columns = {str(column.header): list(column.cells) for column in table(runs, "", 3).columns}
+    columns = {str(column.header): list(column.cells) for column in build_results_table(runs, "", 3).columns}
     assert columns["seeds"] == ["2 of 3", "2 of 3", "0 of 3", "3 of 3"]
     assert columns["loss"] == ["2 ± 1.4", "1 ± 0", "not finite", "1 ± 0"]
-    assert "seeds" not in [column.header for column in table(runs[-3:], "", 3).columns]
+    assert "seeds" not in [column.header for column in build_results_table(runs[-3:], "", 3).columns]
 
     (axes,) = shown(figures, runs, tmp_path)["loss_steps.png"].axes
     assert axes.lines[0].get_ydata().tolist() == [4.0, 2.0, 2.0]
@@ -218,7 +224,7 @@ def test_a_diverged_seed_is_told_and_spoils_no_mean(figures: list[Figure], tmp_p
 
 def test_columns_appear_where_there_is_something_in_them():
     def headings(runs: list[dict[str, Any]]) -> list[str]:
-        return [str(column.header) for column in table(runs, "", 1).columns]
+        return [str(column.header) for column in build_results_table(runs, "", 1).columns]
 
     plain = headings([run()])
     assert not {"skew", "accuracy", "virtual s", "above optimum"} & set(plain)
@@ -236,7 +242,9 @@ def test_one_row_for_one_reason():
         shared = {"topology": "ring", "workers": 3, "skew": None, "lr": 0.1}
         return {**shared, "algorithm": algorithm, "seed": seed, "reason": reason}
 
-    result = refusals([refused("a", "no.\n  Never."), refused("b", "no.\n  Never."), refused("c", "nan", 2)])
+    result = build_failures_table(
+        [refused("a", "no.\n  Never."), refused("b", "no.\n  Never."), refused("c", "nan", 2)]
+    )
     assert result.row_count == 2
     cells = [list(column.cells) for column in result.columns]
     assert cells[0] == ["a, b", "c"] and cells[4] == ["all", "2"] and cells[5] == ["no. Never.", "nan"]

@@ -1,0 +1,106 @@
+"""Parse and check the values of command-line flags, without importing torch."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from math import isfinite
+from typing import TypeVar
+
+from hf_decentral import averaging, codecs, topology
+from hf_decentral.codecs.formats import check_for_gossip
+from hf_decentral.config.hosts import assign_hosts
+from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
+from hf_decentral.names import split
+from hf_decentral.topology.base import Hosts
+
+T = TypeVar("T")
+
+
+def parse_list(flag: str, text: str, parse: Callable[[str], T], expected: str, advice: str) -> list[T]:
+    """Parse a comma-separated list and drop duplicates; ``parse`` raises ValueError for a bad item."""
+    with suppress(ValueError):
+        if values := list(dict.fromkeys(parse(part) for part in split(text))):
+            return values
+    raise out_of_range(flag, text, expected, advice)
+
+
+def parse_positive(text: str) -> float:
+    """Parse a finite number above 0, or raise ValueError."""
+    value = float(text)
+    if not (isfinite(value) and value > 0):
+        raise ValueError(text)
+    return value
+
+
+def parse_whole_numbers(flag: str, text: str, least: int, advice: str) -> list[int]:
+    """Parse a comma-separated list of integers, each ``least`` or more."""
+
+    def parse(part: str) -> int:
+        if int(part) < least:
+            raise ValueError(part)
+        return int(part)
+
+    return parse_list(flag, text, parse, f"whole numbers, {least} or more", advice)
+
+
+def parse_names(flag: str, text: str, known: Sequence[str]) -> list[str]:
+    """Split a comma-separated list of names, without checking them; ``all`` expands to ``known``."""
+    given = parse_list(flag, text, str, "comma-separated names, or all", f"write for example {known[0]}")
+    return list(dict.fromkeys(name for part in given for name in (known if part == "all" else [part])))
+
+
+def parse_worker_values(flag: str, text: str | None, example: str) -> dict[int, float]:
+    """Parse ``3=2.0,5=4`` into a value for each listed worker; None gives an empty dict."""
+
+    def parse(part: str) -> tuple[int, float]:
+        worker, _, number = part.partition("=")
+        return int(worker), float(number)
+
+    if text is None:
+        return {}
+    return dict(parse_list(flag, text, parse, "WORKER=NUMBER pairs", f"write for example {example}"))
+
+
+def resolve_hosts(given: str | None, workers: int) -> Hosts:
+    """Return the host of each worker for ``--hosts``, or None if the flag was left out."""
+    return None if given is None else list(assign_hosts(given, workers))
+
+
+def check_name(kind: str, name: str | None, known: Iterable[str]) -> None:
+    """Raise SettingsError for an unknown name; None means that the flag was not given."""
+    known = list(known)
+    if name is not None and name not in known:
+        raise unknown_name(kind, name, known)
+
+
+def check_minimums(command: object, **minimums: int) -> None:
+    """Raise SettingsError if a field of ``command`` is below the minimum given under its name."""
+    for name, smallest in minimums.items():
+        value = getattr(command, name)
+        if value is not None and value < smallest:
+            flag = f"--{name.replace('_', '-')}"
+            raise out_of_range(flag, value, f"a whole number, {smallest} or more", "raise it")
+
+
+def check_averaging(text: str | None) -> None:
+    """Reject a misspelt averaging method or codec; numeric arguments are checked when it is built."""
+    if ";" in (text or ""):
+        raise SettingsError(
+            f"averaging={text!r} was given",
+            "expected a single method: per-parameter rules apply only to real training",
+            "remove the semicolon and what follows it",
+        )
+    method, *inner = re.findall(r"(?<![\w.])[a-zA-Z_]\w*", text or "plain") or [text]
+    check_for_gossip(str(method))
+    check_name("averaging", method, averaging.TABLE)
+    for codec in inner:
+        check_name("codec", codec, {*codecs.TABLE, *averaging.TABLE})
+
+
+def check_topologies(given: Iterable[str]) -> None:
+    """Reject misspelt topologies; whether they support the number of workers is checked later."""
+    for name in given:
+        with suppress(TopologyError):
+            topology.build(name, 1)

@@ -1,0 +1,111 @@
+"""Turn the flags of ``hf-decentral reproduce`` into an experiment."""
+
+# ruff: noqa: RUF009 (`option` returns a dataclass field)
+
+from __future__ import annotations
+
+import re
+from dataclasses import MISSING, dataclass
+from pathlib import Path
+from typing import Any
+
+from hf_decentral import topology
+from hf_decentral.config.flag_values import check_averaging, check_minimums, check_name, parse_names
+from hf_decentral.config.options import option
+from hf_decentral.errors import out_of_range
+from hf_decentral.experiments import catalog
+from hf_decentral.experiments.experiment import Experiment, data_flags, parse_flags, steps_flags
+
+VARIANTS_HELP = (
+    "Comma-separated variants, the baseline first: TOPOLOGY or TOPOLOGY+AVERAGING, such as aer+int8, or "
+    f"{', '.join(catalog.VARIANTS)}."
+)
+SIZE_HELP = (
+    "tiny: minutes, on bundled data; small: on your --data; long (gpt2): the paper's comparison on a very "
+    "small model and your --data; paper: on a cluster."
+)
+
+
+@dataclass(frozen=True)
+class ReproduceSettings:
+    """The flags of ``hf-decentral reproduce``."""
+
+    task: str = option("gpt2 or translation.", MISSING, positional=True)
+    script_flags: list[str] | None = option(
+        "After --: flags of the training script, for all runs.", positional=True
+    )
+    size: str = option(SIZE_HELP, "tiny")
+    variants: str | None = option(VARIANTS_HELP)
+    seeds: int = option("Runs of each variant.", 1)
+    seed: int = option("The first seed.", 0)
+    data: str | None = option("A file, a folder, or a dataset of the hub (NAME or NAME:CONFIG).")
+    model: str | None = option("The translation model to fine-tune, by name or folder.")
+    recipe: Path | None = option("A recipe of your own, instead of the size's.")
+    steps: int | None = option("Optimizer steps of each run; default: the size's.")
+    seconds: float | None = option("Instead of equal steps, train each run this long (gpt2 only).")
+    set: list[str] | None = option("A script flag for one variant, as aer:lr=1e-3; repeatable.")
+    workers: int | None = option("Workers over all hosts; default: the size's.")
+    hosts: int | None = option("Real machines; default: 1, and 4 for --size paper.")
+    link: str = option("Emulate a link of this rate for each worker, such as 200mbit; uses CPUs.", "none")
+    output_dir: Path | None = option("Output folder; default: runs/TASK-SIZE.", metavar="FOLDER")
+    json: Path | None = option("Where to write the JSON; default: report.json in the output folder.")
+    overwrite: bool = option("Replace runs that were made with other settings, and their checkpoints.", False)
+    dry_run: bool = option("Print the commands, and neither train nor write.", False)
+
+    def experiment(self) -> Experiment:
+        """Check the flags and return the experiment, with the size's defaults for flags not given."""
+        check_name("task", self.task, catalog.TASKS)
+        check_name("size", self.size, catalog.TASKS[self.task].sizes)
+        check_minimums(self, steps=1, workers=1, hosts=1, seeds=1, seed=0)
+        size = catalog.TASKS[self.task].sizes[self.size]
+        hosts = self.hosts or size.hosts
+        workers = self.workers or hosts * size.workers // size.hosts
+        variants = parse_names("--variants", self.variants or "all", size.variants)
+        for name in variants:
+            _check_variant(name, workers)
+        return Experiment(
+            self.task,
+            self.size,
+            self.output_dir or Path("runs", f"{self.task}-{self.size}"),
+            variants,
+            workers,
+            hosts=hosts,
+            link=self.link,
+            seeds=range(self.seed, self.seed + self.seeds),
+            recipe=self.recipe,
+            flags=self._collect_shared_flags(),
+            variant_flags=self._parse_variant_flags(),
+            seconds=self.seconds,
+        )
+
+    def _collect_shared_flags(self) -> dict[str, Any]:
+        flags = steps_flags(self.task, self.steps) | data_flags(self.task, self.data)
+        if self.model is not None:
+            if self.task != "translation":
+                advice = "set the shape of GPT-2 instead: -- --n_layer 6 --n_embd 384"
+                raise out_of_range("--model", self.model, "it only for translation", advice)
+            flags["model"] = self.model
+        return flags | parse_flags(self.script_flags or ())
+
+    def _parse_variant_flags(self) -> dict[str, dict[str, Any]]:
+        flags: dict[str, dict[str, Any]] = {}
+        for text in self.set or ():
+            match = re.fullmatch(r"(.+?):(?:--)?([\w-]+=.*)", text)
+            if match is None:
+                raise out_of_range("--set", text, "VARIANT:FLAG=VALUE", "write, for example, aer:lr=1e-3")
+            flags.setdefault(match[1], {}).update(parse_flags([f"--{match[2]}"]))
+        return flags
+
+
+def _check_variant(name: str, workers: int) -> None:
+    """Reject an invalid variant now, rather than after the baseline has trained."""
+    variant = catalog.variant(name)
+    if variant.topology.isidentifier():
+        check_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
+    if variant.topology == "allreduce":
+        from hf_decentral.codecs.formats import check_for_all_reduce  # imports torch
+
+        check_for_all_reduce(variant.averaging)
+    elif not re.search(r"\b(allreduce|auto)\b", variant.topology):  # only the plugin knows these
+        topology.build(variant.topology, workers)
+        check_averaging(variant.averaging)

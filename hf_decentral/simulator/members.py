@@ -1,0 +1,141 @@
+"""Track which workers are present while some die and others join, and who can average with whom."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+
+from hf_decentral.errors import SettingsError, TopologyError, nobody_left, out_of_range
+from hf_decentral.rounds import Round
+from hf_decentral.topology.base import Topology
+from hf_decentral.topology.combinators import without
+from hf_decentral.topology.custom import find_reachable
+
+Neighbours = Sequence[Sequence[int]]
+"""The neighbours of each worker, ascending."""
+
+
+def find_neighbours(topology: Topology) -> tuple[tuple[int, ...], ...]:
+    """Return each worker's neighbours: those it sends to or receives from in any round.
+
+    A topology whose rounds never repeat is represented by its first 64.
+    """
+    near: list[set[int]] = [set() for _ in range(topology.workers)]
+    for round in topology.repeated() or topology.rounds():
+        for i in range(round.workers):
+            for j in round.senders(i):
+                near[i].add(j)
+                near[j].add(i)
+    return tuple(tuple(sorted(others)) for others in near)
+
+
+def find_partners(neighbours: Neighbours, split: bool = False) -> list[list[int]]:
+    """Return for each worker the neighbours with which it may start a pairwise average.
+
+    Args:
+        split: only odd workers start averages, and only with even ones.
+    """
+    pairs = [
+        [j for j in near if j != i and not (split and (i - j) % 2 == 0)] for i, near in enumerate(neighbours)
+    ]
+    unreachable = set(range(len(pairs))) - find_reachable(pairs, 0)
+    if unreachable:
+        odd = ", and with split=True an odd worker averages with even ones only" if split else ""
+        raise TopologyError(
+            f"workers {', '.join(map(str, sorted(unreachable)))} are not connected to worker 0",
+            f"the pairs that average must connect all workers{odd}",
+            "use a connected topology" + (", or leave split out" if split else ""),
+        )
+    return [[] if split and i % 2 == 0 else near for i, near in enumerate(pairs)]
+
+
+@dataclass(frozen=True)
+class Members:
+    """A schedule of deaths and joins: in steps for a synchronous run, otherwise in seconds."""
+
+    workers: int  # `W`, including those that join later
+    deaths: Mapping[int, float] = field(default_factory=dict)  # when a worker leaves
+    # When a worker joins, after being absent from the start or from its death on.
+    joins: Mapping[int, float] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        for name, times in (("deaths", self.deaths), ("joins", self.joins)):
+            if not all(0 <= worker < self.workers for worker in times):
+                advice = "workers are numbered from 0; those that join later are counted too"
+                raise out_of_range(name, dict(times), f"workers of 0 to {self.workers - 1}", advice)
+            if not all(0 <= time < math.inf for time in times.values()):
+                raise out_of_range(
+                    name, dict(times), "times of 0 or more", "omit workers that never leave or join"
+                )
+        for worker, time in self.deaths.items():
+            if self.joins.get(worker) == time:
+                advice = "let it join later than it dies, or die later than it joins"
+                raise out_of_range("joins", dict(self.joins), f"not time {time} for worker {worker}", advice)
+        for time in (0, *self.times):
+            if len(self.absent(time)) == self.workers:
+                raise nobody_left(self.workers)
+
+    @property
+    def times(self) -> tuple[float, ...]:
+        """The times of all deaths and joins, ascending."""
+        return tuple(sorted({*self.deaths.values(), *self.joins.values()}))
+
+    def absent(self, time: float) -> frozenset[int]:
+        """Return the workers that are dead or have not joined yet at ``time``."""
+        changing = {*self.deaths, *self.joins}
+        return frozenset(worker for worker in changing if not self._is_present(worker, time))
+
+    def joining(self, time: float) -> tuple[int, ...]:
+        """Return the workers that join at exactly ``time``, ascending."""
+        return tuple(sorted(worker for worker, at in self.joins.items() if at == time))
+
+    def present(self, topology: Topology) -> Topology:
+        """Return ``topology`` restricted to the workers present in each step; it preserves their mean."""
+        if not self.times:
+            return topology
+        for name, times in (("deaths", self.deaths), ("joins", self.joins)):
+            if any(time != int(time) for time in times.values()):
+                advice = "only algorithms without a global step, such as 'ad_psgd', count in seconds"
+                raise out_of_range(name, dict(times), "whole numbers of steps", advice)
+        if topology.least:
+            raise SettingsError(
+                f"deaths or joins were given with topology {topology.name!r}",
+                "expected rounds at fixed steps: the consensus distance that triggers these rounds would "
+                "include absent workers",
+                "leave deaths and joins out, or use the topology inside above(...) alone",
+            )
+        period = topology.period
+
+        @lru_cache(maxsize=2 * (period or 4))
+        def restrict_round(step: int, absent: frozenset[int]) -> Round:
+            return without(absent, topology)(step) if absent else topology(step)
+
+        def get_round(step: int) -> Round:
+            return restrict_round(step if period is None else step % period, self.absent(step))
+
+        gone = dict.fromkeys(self.absent(time) for time in (0, *self.times))
+        return replace(
+            topology,
+            name=f"present(deaths={dict(self.deaths)}, joins={dict(self.joins)}, {topology.name})",
+            period=None,
+            at=get_round,
+            phases=tuple(without(absent, topology) for absent in gone),
+        )
+
+    def _is_present(self, worker: int, time: float) -> bool:
+        dies, joins = self.deaths.get(worker, math.inf), self.joins.get(worker, -math.inf)
+        if -math.inf < joins <= dies:  # it is absent from the start
+            return joins <= time < dies
+        return time < dies or time >= joins > -math.inf
+
+
+def find_donors(worker: int, neighbours: Neighbours, absent: Collection[int]) -> tuple[int, ...]:
+    """Return the workers from which a joining worker may copy its parameters.
+
+    These are its present neighbours or, if it has none, all other present workers.
+    """
+    gone = {*absent, worker}
+    near = tuple(j for j in neighbours[worker] if j not in gone)
+    return near or tuple(j for j in range(len(neighbours)) if j not in gone)

@@ -1,0 +1,266 @@
+"""Parse and check the flags of ``hf-decentral simulate``, which describe a sweep of runs."""
+
+# ruff: noqa: RUF009 (`option` returns a dataclass field)
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hf_decentral import topology
+from hf_decentral.config.flag_values import (
+    check_averaging,
+    check_minimums,
+    check_name,
+    parse_list,
+    parse_names,
+    parse_positive,
+    parse_whole_numbers,
+    parse_worker_values,
+    resolve_hosts,
+)
+from hf_decentral.config.options import option
+from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
+from hf_decentral.names import split
+from hf_decentral.optimizers import algorithms
+from hf_decentral.simulator import problems
+from hf_decentral.topology.report import ignores_hosts
+
+if TYPE_CHECKING:
+    from hf_decentral.timing.cluster import Cluster
+
+ORDERS, NAN = ("awc", "atc", "cta"), ("stop", "skip")
+_training_option = partial(option, rich_help_panel="How each run trains")
+_clock_option = partial(option, rich_help_panel="Virtual time, deaths and joins")
+_output_option = partial(option, rich_help_panel="Output")
+
+
+def list_event_rules() -> set[str]:
+    """Return the names of the asynchronous algorithms' event rules, without importing torch."""
+    methods = (row.averaging for row in algorithms.TABLE.values() if row.alone)
+    return {method.partition("(")[0] for method in methods} - {"plain"}
+
+
+@dataclass(frozen=True)
+class SweepSettings:
+    """The flags of ``hf-decentral simulate``, with their checks and parsed values."""
+
+    problem: str = option(f"The problem to train: {', '.join(problems.names())}.", "quadratic")
+    algorithms: str = option(
+        f"Any of these, or all: {', '.join(algorithms.names())}.", "dpsgd,dadam", metavar="LIST"
+    )
+    topology: str = option(
+        "Names from `hf-decentral topology list`, or 'every(8, ring)'.", "ring", metavar="LIST"
+    )
+    workers: str = option("Numbers of workers.", "16", metavar="LIST")
+    seeds: str = option(
+        "Number of seeds (3 means 0,1,2), or a list with a comma: 4,7. Each has its own shards, batches and "
+        "random topologies; 'random_matching(7)' is the same for all seeds.",
+        "1",
+        metavar="N|LIST",
+    )
+    skew: str = option(
+        "How samples are divided: iid, or the alpha of a Dirichlet distribution over labels.",
+        "iid",
+        metavar="LIST",
+    )
+    steps: int = _training_option("Optimizer steps of a run.", 500)
+    dim: int | None = _training_option("Size of the problem: its dimension, or the network's width.")
+    lr: str | None = _training_option(
+        "One learning rate for all, or 0.1,dadam=0.003. Default: the algorithm's own.", metavar="RATE|LIST"
+    )
+    batch_size: int | None = _training_option("Samples per worker and step.")
+    averaging: str | None = _training_option(
+        "Averaging method, for algorithms that send plain parameters: int4. Others accept only different "
+        "arguments of their own method: 'choco(int8)'."
+    )
+    order: str | None = _training_option("awc, atc or cta. Default: the algorithm's.")
+    period: int | None = _training_option(
+        "Steps between two rounds, for algorithms such as local_sgd or diloco."
+    )
+    nan: str = _training_option(
+        "If a gradient is not finite: stop the run, or skip that worker's step.", "stop"
+    )
+    record: int | None = _training_option("Steps between two measurements.")
+    compute: str | None = _clock_option(
+        "Seconds to compute a step: 0.1, 'exponential(0.05, 0.05)', 'gaussian(0.1, 0.02)', "
+        "'lognormal(0.1, 0.3)'.",
+        metavar="DISTRIBUTION",
+    )
+    link: str | None = _clock_option("Rate of each host's link: 1gbit, 200mbit.", metavar="RATE")
+    latency: float | None = _clock_option("Latency between hosts, in seconds.")
+    hosts: str | None = _clock_option(
+        "Number of hosts, or the workers of each: 4,4,2. Messages inside a host take no time. "
+        "Default: one worker per host.",
+        metavar="N|LIST",
+    )
+    slow_worker: str | None = _clock_option(
+        "Factors for the compute time of workers: 3=2.0 makes worker 3 take twice as long.", metavar="LIST"
+    )
+    deaths: str | None = _clock_option(
+        "Workers that leave, and before which step: 3=100,5=200. For algorithms without a global step: at "
+        "which second.",
+        metavar="LIST",
+    )
+    joins: str | None = _clock_option("Workers that join, in the format of --deaths.", metavar="LIST")
+    output_dir: Path = _output_option("Folder for finished runs and plots.", Path("runs/simulate"))
+    json: Path | None = _output_option("Write all runs to this JSON file.")
+    resume: bool = _output_option("Keep the runs that are in FOLDER, and continue.", False)
+    deadline: str | None = _clock_option(
+        "Seconds after which a worker steps with the samples it has finished: 0.1, or quantimed=0.1.",
+        metavar="SECONDS|LIST",
+    )
+    diagnostics: bool = _output_option("Also record sharpness and the effective learning rate.", False)
+    delay: int | None = _training_option("Local steps that an exchange may take. Default: the algorithm's.")
+
+    def check(self) -> None:
+        """Reject values that no run can use. Names come first, because their checks do not import torch."""
+        check_minimums(self, steps=1, dim=1, batch_size=1, period=1, record=1, delay=0)
+        check_name("problem", self.problem, problems.names())
+        check_name("order", self.order, ORDERS)
+        check_name("NaN policy", self.nan, NAN)
+        rule = (self.averaging or "").partition("(")[0].strip() in list_event_rules()
+        if rule:
+            from hf_decentral.simulator.event_rules import parse_rule
+
+            parse_rule(str(self.averaging))
+        else:
+            check_averaging(self.averaging)
+        self.get_algorithm_value("deadline", self.algorithm_names[0])
+        self.get_lr(self.algorithm_names[0])
+        _ = self.parse_times("deaths"), self.parse_times("joins"), self.seed_numbers, self.skews
+        for name in self.topology_names:
+            self._check_any_worker_count(partial(topology.build, name))
+        self._check_any_worker_count(self.build_cluster)
+        if self.averaging is not None and not rule:
+            from hf_decentral import averaging
+
+            averaging.build(self.averaging)  # checks its numeric arguments
+
+    def _check_any_worker_count(self, make: Callable[[int], object]) -> None:
+        """Raise the SettingsError of ``make(workers)`` if it raises one for every number of workers."""
+        problem: SettingsError | None = None
+        for workers in self.worker_counts:
+            try:
+                make(workers)
+            except SettingsError as error:
+                problem = error
+            except TopologyError:
+                return
+            else:
+                return
+        if problem is not None:
+            raise problem
+
+    def list_ignored_flags(self) -> list[str]:
+        """Return a warning for each flag that some or all runs ignore."""
+        warnings = []
+        own = [name for name in self.algorithm_names if not algorithms.build(name).takes_any_topology]
+        if own and self.topology != SweepSettings.topology:
+            warnings.append(
+                f"--topology has no effect on {', '.join(own)}: the rounds are part of the algorithm"
+            )
+        if "ad_psgd" in self.algorithm_names and any(s in self.topology for s in ("every", "then", "above")):
+            warnings.append("a schedule in --topology has no effect on ad_psgd: it averages in every step")
+        if self.hosts is not None and self.link is None and self.latency is None:
+            unaffected = [name for name in self.topology_names if self._ignores_hosts(name)]
+            if unaffected:
+                warnings.append(
+                    f"--hosts has no effect on {', '.join(unaffected)}: the rounds do not depend on hosts, "
+                    "and without --link or --latency messages take no time"
+                )
+        return warnings
+
+    def _ignores_hosts(self, name: str) -> bool:
+        """Return whether ``--hosts`` leaves a topology unchanged for all valid numbers of workers."""
+        for workers in self.worker_counts:
+            try:
+                if not ignores_hosts(name, workers, resolve_hosts(self.hosts, workers)):
+                    return False
+            except (SettingsError, TopologyError):
+                continue
+        return True
+
+    @property
+    def title(self) -> str:
+        """The title of tables and plots: the problem, and flags that override the algorithms."""
+        parts = (("averaging", self.averaging), ("order", self.order), ("deadline", self.deadline))
+        return ", ".join([self.problem, *(f"{part} {value}" for part, value in parts if value is not None)])
+
+    # The parsed flags. Each raises SettingsError for a value that it cannot parse.
+
+    @property
+    def algorithm_names(self) -> list[str]:
+        """The algorithms to run, without duplicates."""
+        given = parse_names("--algorithms", self.algorithms, algorithms.names())
+        for name in given:
+            check_name("algorithm", name, algorithms.names())
+        return given
+
+    @property
+    def topology_names(self) -> list[str]:
+        """The topologies to run, without duplicates; not checked against the numbers of workers."""
+        return parse_names("--topology", self.topology, topology.names())
+
+    @property
+    def worker_counts(self) -> list[int]:
+        """The numbers of workers to run, without duplicates."""
+        return parse_whole_numbers("--workers", self.workers, 1, "write for example 16 or 8,64,512")
+
+    @property
+    def seed_numbers(self) -> list[int]:
+        """The seeds to run, without duplicates."""
+        advice = "3 means the seeds 0, 1 and 2; write '3,' for the seed 3"
+        if "," in self.seeds:
+            return parse_whole_numbers("--seeds", self.seeds, 0, advice)
+        return list(range(parse_whole_numbers("--seeds", self.seeds, 1, advice)[0]))
+
+    @property
+    def skews(self) -> list[float | None]:
+        """The Dirichlet alphas of the data splits, without duplicates; None means an IID split."""
+
+        def parse_skew(text: str) -> float | None:
+            return None if text == "iid" else parse_positive(text)
+
+        return parse_list(
+            "--skew", self.skew, parse_skew, "iid, or numbers above 0", "write for example iid,0.1"
+        )
+
+    def parse_times(self, name: str) -> dict[int, float]:
+        """Parse ``--deaths`` or ``--joins`` into the time at which each listed worker leaves or joins."""
+        return parse_worker_values(f"--{name}", getattr(self, name), "3=100")
+
+    def build_cluster(self, workers: int) -> Cluster | None:
+        """Return the compute times, links and hosts for ``workers``; None if no flag sets any of them."""
+        given = {"compute": self.compute, "link": self.link, "latency": self.latency}
+        given = {name: value for name, value in given.items() if value is not None}
+        if not given and self.slow_worker is None and self.hosts is None:
+            return None
+        from hf_decentral.timing.cluster import Cluster
+
+        slow = parse_worker_values("--slow-worker", self.slow_worker, "3=2,5=1.5")
+        return Cluster(slow=slow, hosts=resolve_hosts(self.hosts, workers), **given)  # type: ignore[arg-type]
+
+    def get_lr(self, algorithm: str) -> float:
+        """Return an algorithm's learning rate: its entry in ``--lr``, the common one, or its default."""
+        return self.get_algorithm_value("lr", algorithm) or algorithms.build(algorithm).lr
+
+    def get_algorithm_value(self, flag: str, algorithm: str) -> float | None:
+        """Return an algorithm's entry in ``--lr`` or ``--deadline``, else the flag's common value."""
+        text = getattr(self, flag)
+        numbers: dict[str, float] = {}
+        expected, advice = "numbers above 0", "write for example 0.1 or dpsgd=0.1,dadam=0.003"
+        for part in split(text or ""):
+            name, _, number = part.rpartition("=")
+            if name and name not in self.algorithm_names:
+                raise unknown_name(f"algorithm in --{flag}", name, self.algorithm_names)
+            try:
+                numbers[name] = parse_positive(number)
+            except ValueError:
+                raise out_of_range(f"--{flag}", part, expected, advice) from None
+        if text is not None and not numbers:
+            raise out_of_range(f"--{flag}", text, expected, advice)
+        return numbers.get(algorithm, numbers.get(""))

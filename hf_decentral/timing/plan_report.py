@@ -1,0 +1,126 @@
+"""Describe a plan in text and plots. Imports are local, so that ``plan --help`` loads no numpy."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hf_decentral import pictures
+from hf_decentral.timing import units
+from hf_decentral.timing.units import format_number
+
+if TYPE_CHECKING:
+    from hf_decentral.timing.measured import Measured
+    from hf_decentral.timing.planning import Plan as PlanResult
+    from hf_decentral.timing.planning import Point
+    from hf_decentral.timing.predict import Prediction
+
+MAX_ROWS = 5
+
+
+def describe_cluster(measured: Measured) -> str:
+    """Describe the model and the cluster in one line."""
+    from hf_decentral.timing.assumed import per_host
+
+    sizes, c = per_host(measured), measured.cluster
+    even = len(set(sizes)) == 1
+    parts = [
+        f"{len(sizes)} x {sizes[0]} workers" if even else f"{measured.workers} workers on {len(sizes)} hosts",
+        *([f"{units.shown_link(c.link)} between hosts"] if len(sizes) > 1 else []),
+        *([f"{units.shown_link(c.inside)} inside"] if max(sizes) > 1 else []),
+        f"{format_number(measured.work.parameter_bytes / 1e6)} MB of parameters",
+        f"{format_milliseconds(c.law.mean + measured.work.local_seconds)} ms a step alone",
+    ]
+    return (f"{measured.model}: " if measured.model else "") + ", ".join(parts)
+
+
+def select_rows(plan: PlanResult) -> list[Prediction]:
+    """Select the rows to print: the recommendation, All-Reduce, and the best of each other topology."""
+    from hf_decentral.timing.planning import best
+
+    allabels = [(plan.recommendation.topology, plan.recommendation.codec), ("allreduce", "plain")]
+    others = [row for row in plan.rows if (row.topology, row.codec) not in allabels]
+    names = dict.fromkeys(row.topology for row in others)
+    first = [best([row for row in others if row.topology == name]) for name in names]
+    first.sort(key=lambda row: (row.topology != "allreduce", bool(row.mark)))
+    rows = [row for row in plan.rows if (row.topology, row.codec) in allabels]
+    return sorted((rows + first)[:MAX_ROWS], key=lambda row: row.same_loss_seconds)
+
+
+def list_notes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
+    """Return the lines below the table: warnings, omitted configurations and notes."""
+    from hf_decentral.timing.planning import called
+
+    rows = select_rows(plan)
+    hidden = len(plan.rows) - len(rows)
+    return [
+        *_suggest_int4(plan),
+        *_describe_break_even(plan),
+        *(f"{called(row)}: {row.mark}" for row in rows if row.mark),
+        *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
+        *(f"note: {note}" for note in notes),
+        *([f"note: {hidden} more configurations are in the file of --json"] if hidden else []),
+    ]
+
+
+def _suggest_int4(plan: PlanResult) -> list[str]:
+    """Suggest int4 All-Reduce if the recommendation needs more steps, a ratio that varies by model."""
+    rows, advice = {(row.topology, row.codec): row for row in plan.rows}, plan.recommendation
+    safe = rows.get(("allreduce", "int4"))
+    price = rows[advice.topology, advice.codec].steps_to_same_loss
+    if safe is None or price <= safe.steps_to_same_loss:
+        return []
+    return [
+        f"start with --topology allreduce --averaging int4 (x {safe.speedup_over_allreduce:.2f}), which "
+        f"keeps All-Reduce's loss, and compare: the advice assumes x {price:.3g} steps for your model"
+    ]
+
+
+def _describe_break_even(plan: PlanResult) -> list[str]:
+    """State the step ratio up to which gossip is recommended, and the source of the default ratio."""
+    from hf_decentral.timing.prices import CONDITIONS, GOSSIP, PRICES
+
+    if plan.gossip_break_even is not None:
+        flip = f"gossip is the advice if it needs at most x {plan.gossip_break_even:.2f} steps"
+    elif plan.recommendation.topology == "allreduce" and any(r.topology != "allreduce" for r in plan.rows):
+        flip = "gossip is not the advice even at x 1 steps"
+    else:
+        return []
+    return [f"{flip}. The default, x {PRICES[GOSSIP].steps:g}, is from {CONDITIONS}; --prices sets your own"]
+
+
+def format_milliseconds(seconds: float) -> str:
+    """Format a duration in seconds as a number of milliseconds."""
+    return format_number(1e3 * seconds)
+
+
+def plot_scaling(measured: Measured, points: Sequence[Point], path: Path) -> None:
+    """Plot step time and efficiency against the number of workers, one curve per configuration.
+
+    Raises:
+        SettingsError: matplotlib is not installed, or the file cannot be written.
+    """
+    from hf_decentral.timing.planning import called
+
+    figure = pictures.figure(10, 4.5)
+    left, right = figure.subplots(1, 2)
+    labels = {f"{point.topology}+{point.codec}".removesuffix("+plain"): called(point) for point in points}
+    for number, (method, colour) in enumerate(pictures.colours(labels).items()):
+        own = [point for point in points if called(point) == labels[method]]
+        workers = [point.workers for point in own]
+        style = {"marker": "osv^D<>"[number % 7], "markersize": 4, "color": colour, "label": labels[method]}
+        left.plot(workers, [1e3 * point.step_seconds for point in own], **style)
+        right.plot(workers, [point.efficiency for point in own], **style)
+    left.set(yscale="log", xlabel="workers", ylabel="step, ms")
+    right.set(ylim=(0, 1.05), xlabel="workers", ylabel="step of one worker alone / step")
+    counts = sorted({point.workers for point in points})
+    for axes in (left, right):
+        axes.set_xscale("log", base=2)
+        axes.set_xticks(counts[::2], [f"{count:,}" for count in counts[::2]])
+        axes.grid(alpha=0.3)
+    left.yaxis.set_major_formatter("{x:,.0f}")
+    left.yaxis.set_minor_formatter("{x:,.0f}")
+    pictures.label_ends(right, right.lines, 8)
+    figure.suptitle(describe_cluster(measured), fontsize=9)
+    pictures.save(figure, path)

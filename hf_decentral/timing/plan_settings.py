@@ -1,0 +1,172 @@
+"""Check the flags of ``hf-decentral plan``, and turn them into a description of the cluster."""
+
+# ruff: noqa: RUF009 (`option` returns a dataclass field)
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hf_decentral import files
+from hf_decentral.codecs.formats import GRADIENT_ONLY
+from hf_decentral.config.flag_values import (
+    check_averaging,
+    check_name,
+    check_topologies,
+    parse_list,
+    parse_worker_values,
+)
+from hf_decentral.config.options import option
+from hf_decentral.errors import SettingsError, missing_flag
+from hf_decentral.timing import units
+from hf_decentral.timing.units import DTYPES, MODELS
+
+if TYPE_CHECKING:
+    from hf_decentral.timing.measured import Measured
+
+_MAX_MEMORY_BANDWIDTH = 8e12  # bytes/s; bounds the step time, as a step reads every parameter
+_cluster_option = partial(option, rich_help_panel="The cluster, if it was not calibrated")
+_run_option = partial(option, rich_help_panel="The run")
+_output_option = partial(option, rich_help_panel="Output")
+
+
+@dataclass(frozen=True)
+class PlanSettings:
+    """The flags of ``hf-decentral plan``."""
+
+    cluster: Path | None = option("File of `hf-decentral calibrate`; other flags override its values.")
+    model: str | None = _cluster_option(f"One of {', '.join(MODELS)}.", metavar="NAME")
+    params: str | None = _cluster_option("Parameters: 124M, 1.5B.", metavar="COUNT")
+    dtype: str | None = _cluster_option(
+        f"Type of the parameters: {', '.join(DTYPES)}. Default: as measured, or float32."
+    )
+    hosts: int | None = _cluster_option("Number of hosts.")
+    workers_per_host: int | None = _cluster_option("Workers per host, usually one per GPU.")
+    link: str | None = _cluster_option("A host's network, each direction: 25gbit.", metavar="RATE")
+    intra_link: str | None = _cluster_option("Links inside a host: nvlink, pcie, a rate.", metavar="RATE")
+    latency: float | None = _cluster_option("Seconds of latency between hosts. Default: 3e-5.")
+    step_seconds: float | None = _cluster_option(
+        "Step time of one worker alone: forward, backward, optimizer; 0.245 is usual for GPT-2."
+    )
+    step_cv: float | None = _cluster_option(
+        "Standard deviation of forward and backward, relative to their mean. Default: 0.05."
+    )
+    slow_worker: str | None = _cluster_option("3=2: worker 3 takes twice as long.", metavar="LIST")
+    global_batch: float | None = _run_option("Samples (or tokens) per step, over all workers.")
+    steps: int | None = _run_option("Steps of the run, to estimate its hours.")
+    price: float | None = _run_option("Price of a worker per hour, for the cost.")
+    prices: Path | None = _run_option(
+        'Steps to the same loss, relative to All-Reduce, in YAML or JSON: {"gossip": 1.1}.', metavar="FILE"
+    )
+    topology: str | None = _run_option("Compare only these: 'aer,every(8, ring)'.", metavar="LIST")
+    averaging: str | None = _run_option("Compare only these: plain,int4,int1.", metavar="LIST")
+    json: Path | None = _output_option("Write all rows to this JSON file.")
+    png: Path | None = _output_option("Plot step time against the number of workers.")
+    write: Path | None = _output_option("Write a file for `accelerate launch`.")
+    force: bool = _output_option("Let --write replace a file.", False)
+    latency_us: float | None = option("Former --latency, in microseconds.", hidden=True)
+    step_ms: float | None = option("Former --step-seconds, in milliseconds.", hidden=True)
+
+    def check(self) -> None:
+        """Reject invalid names and values, and unusable output paths, before anything is computed.
+
+        Raises:
+            SettingsError: a flag is invalid; the message names it.
+        """
+        check_name("model", self.model and self.model.strip().lower(), MODELS)
+        check_name("dtype", self.dtype, DTYPES)
+        for method in self.parse_list_flag("averaging") or ():
+            if method not in GRADIENT_ONLY:
+                check_averaging(method)
+        check_topologies(name for name in self.parse_list_flag("topology") or () if name != "allreduce")
+        for name, least, most, unit, question in (
+            ("steps", 1, 1e12, "steps", "leave it out"),
+            ("global_batch", 1, 1e12, "samples", "count the samples of all workers in one optimizer step"),
+            ("price", 0, 1e6, "a worker and hour", "give what one worker costs in an hour"),
+            ("step_cv", 0, 2, "", "0.05 is a spread of 5 %; is yours in percent?"),
+            ("latency", 0, 1, "seconds", "30 microseconds are usual, which is 3e-5"),
+            ("latency_us", 0, 1e6, "microseconds", "--latency takes seconds"),
+        ):
+            value = getattr(self, name)
+            if value is not None:
+                units.within(f"--{name.replace('_', '-')}", value, least, most, unit, question)
+        if self.write is not None and self.write.is_file() and not self.force:
+            raise SettingsError(
+                f"{str(self.write)!r} already exists",
+                "expected a new file, since this one may have been edited",
+                "name another, or add --force",
+            )
+        for path in filter(None, (self.json, self.png, self.write)):
+            files.check_writable(path)
+
+    def load_cluster(self) -> tuple[Measured, list[str]]:
+        """Return the cluster from ``--cluster`` and the other flags, with notes on what was assumed.
+
+        Raises:
+            SettingsError: the cluster file or a value is invalid, or a required flag is missing.
+        """
+        from hf_decentral.timing.assumed import Figures, assumed, instead
+        from hf_decentral.timing.candidates import dtype_of
+        from hf_decentral.timing.measured import read
+
+        known = None if self.cluster is None else read(self.cluster)
+        size = self._count_parameter_bytes(
+            "float32" if known is None else str(dtype_of(known)).removeprefix("torch.")
+        )
+        figures = Figures(
+            parameter_bytes=size,
+            hosts=self.hosts,
+            workers_per_host=self.workers_per_host,
+            link=None if self.link is None else units.link("--link", self.link),
+            intra_link=None if self.intra_link is None else units.link("--intra-link", self.intra_link),
+            latency=self.latency if self.latency_us is None else self.latency_us / 1e6,
+            step_seconds=self._resolve_step_seconds(
+                size or (0.0 if known is None else known.work.parameter_bytes)
+            ),
+            step_cv=self.step_cv,
+            slow=parse_worker_values("--slow-worker", self.slow_worker, "3=2,5=1.5") or None,
+            dtype=self.dtype,
+        )
+        if known is not None:
+            return instead(known, figures, "--model" if self.model else "--params")
+        note = "nothing was measured; `hf-decentral calibrate` narrows the uncertainty"
+        return assumed(figures, self.model or f"{self.params} parameters"), [note]
+
+    def _resolve_step_seconds(self, parameter_bytes: float) -> float | None:
+        """Return the given step time in seconds; reject one that is implausible for the model's size."""
+        seconds = self.step_seconds if self.step_ms is None else self.step_ms / 1e3
+        if seconds is None:
+            return None
+        least, most = max(1e-3, parameter_bytes / _MAX_MEMORY_BANDWIDTH), 3600.0
+        question = "give the time of a forward, a backward and an optimizer's step of one worker"
+        if 0 < seconds < least <= 1e3 * seconds:
+            question = f"did you mean --step-seconds {1e3 * seconds:g}?"
+        elif seconds > most:
+            question = f"are these milliseconds? Did you mean --step-seconds {seconds / 1e3:g}?"
+        read = f", with {parameter_bytes / 1e6:,.4g} MB of parameters to be read" if least > 1e-3 else ""
+        return units.within("--step-seconds", seconds, least, most, f"seconds{read}", question)
+
+    def _count_parameter_bytes(self, dtype: str) -> float | None:
+        """Return the size of the parameters in ``--dtype``, or in ``dtype`` if that flag was not given."""
+        if self.model is not None and self.params is not None:
+            raise SettingsError(
+                "both --model and --params were given", "expected one of them", "leave one out"
+            )
+        if self.model is None and self.params is None:
+            if self.dtype is not None:
+                raise missing_flag("--model or --params", "to compute the parameters' size in --dtype")
+            return None
+        from hf_decentral.timing.assumed import parameters
+
+        count = float(parameters(self.model)) if self.model else units.count("--params", self.params or "")
+        return count * DTYPES[self.dtype or dtype]
+
+    def parse_list_flag(self, name: str) -> list[str] | None:
+        """Return the names listed in ``--topology`` or ``--averaging``; None selects the defaults."""
+        text: str | None = getattr(self, name)
+        if text is None:
+            return None
+        advice = "leave it out to compare the default candidates"
+        return parse_list(f"--{name}", text, str, "comma-separated names", advice)

@@ -1,0 +1,95 @@
+"""Summarize a topology's rounds and mixing speed, for ``hf-decentral topology``."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Any
+
+from hf_decentral.errors import SettingsError, TopologyError, get_expectation
+from hf_decentral.rounds import Round
+from hf_decentral.topology import build
+from hf_decentral.topology.base import Hosts, Topology
+from hf_decentral.topology.spectrum import MOST_ROUNDS, Spectrum, measure_contraction, measure_mixing
+from hf_decentral.topology.traffic import count_mean_sent
+
+MAX_SPECTRUM_WORKERS = 128  # the spectrum of larger matrices takes minutes
+REDUCTION_FACTOR = 1e6  # by which `measure_speed` shrinks the consensus distance
+
+
+def ignores_hosts(name: str, workers: int, hosts: Hosts) -> bool:
+    """Return whether a topology has the same rounds on ``hosts`` as with one worker per host."""
+    return build(name, workers, hosts).rounds() == build(name, workers).rounds()
+
+
+def format_round(round: Round) -> str:
+    """Format a round as text: ``{0,1}`` average, ``0 <-> 2 (0.67)`` exchange, ``0 <- 1 (0.5)`` receives."""
+    if round.idle:
+        return "no exchange"
+    if round.groups is None and (shifts := _find_common_shifts(round)):
+        return "each i <- " + ", ".join(f"i{shift:+d} ({weight:.3g})" for shift, weight in shifts)
+    groups = round.groups or ()
+    grouped = {worker for group in groups for worker in group}
+    words = ["{" + ",".join(map(str, group)) + "}" for group in groups]
+    idle = 0
+    for i, row in enumerate(round.rows):
+        senders = round.senders(i)
+        if i in grouped:
+            continue
+        if not senders:
+            idle += 1
+        elif len(senders) > 1 or round.senders(senders[0]) != (i,):
+            words.append(f"{i} <- " + ", ".join(f"{j} ({weight:.3g})" for j, weight in row if j != i))
+        elif i < senders[0]:
+            weight = dict(row)[senders[0]]
+            words.append(f"{{{i},{senders[0]}}}" if weight == 0.5 else f"{i} <-> {senders[0]} ({weight:.3g})")
+    return "  ".join(words) + (f"  ({idle} idle)" if idle else "")
+
+
+def _find_common_shifts(round: Round) -> tuple[tuple[int, float], ...]:
+    """Return the ``(shift, weight)`` pairs if all workers receive from the same offsets, else ``()``."""
+    half = round.workers // 2
+    rows = {
+        tuple(sorted((half - (half + i - j) % round.workers, weight) for j, weight in row if j != i))
+        for i, row in enumerate(round.rows)
+    }
+    return rows.pop() if len(rows) == 1 else ()
+
+
+def summarize_topology(topology: Topology, mixing: Spectrum | None) -> dict[str, object]:
+    """Return a topology's rounds, traffic and mixing rates as a dict for JSON.
+
+    A round is ``{"groups": ...}`` if it averages within groups, else ``{"rows": ...}``: for each
+    worker the ``[sender, weight]`` pairs that it sums. Values that describe a period are None if rounds are
+    redrawn.
+    """
+    rounds = topology.rounds()
+    period = None if topology.repeated() is None else mixing
+    return {
+        "topology": topology.name,
+        "workers": topology.workers,
+        "period": topology.period,
+        "rounds": [
+            {"rows": round.rows} if round.groups is None else {"groups": round.groups} for round in rounds
+        ],
+        "sent_multiple": count_mean_sent(topology, rounds),
+        "exact_after": period and period.exact,
+        "second_eigenvalue": period and period.second_eigenvalue,
+        "spectral_gap": period and 1 - period.second_eigenvalue,
+        "expected_contraction": measure_contraction(topology) if topology.repeated() is None else None,
+        "contraction": period and period.contraction,
+        "largest_stable_step": mixing and mixing.largest_stable_step,
+    }
+
+
+def measure_speed(topology: str, workers: int) -> dict[str, Any]:
+    """Measure the rounds to consensus and return them as a dict; ``reason`` explains a missing count."""
+    cell = {"topology": topology, "workers": workers}
+    try:
+        result = measure_mixing(build(topology, workers), REDUCTION_FACTOR)
+    except (SettingsError, TopologyError) as error:
+        return {**cell, "rounds": None, "exact_after": None, "how": None, "reason": get_expectation(error)}
+    return {
+        **cell,
+        **asdict(result),
+        "reason": f"more than {MOST_ROUNDS:,} rounds" if result.rounds is None else None,
+    }
