@@ -1,4 +1,4 @@
-"""What is sent to the neighbours and how it is combined: one method a file, one row in the table."""
+"""Averaging methods: what workers send and how they combine it. Each has a file and a row in the table."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     )
 
 
-def _short_for(text: str) -> Callable[..., Averaging]:
-    """Another way to write an expression, with the numbers in the places of the braces."""
+def _make_alias(text: str) -> Callable[..., Averaging]:
+    """Return a builder for an alias of the expression ``text``; its arguments fill the braces."""
     return lambda *numbers: build(text.format(*numbers))
 
 
@@ -36,12 +36,12 @@ TABLE = Table(
     {
         "al_dsgd": Entry(
             ".averaging.al_dsgd.al_dsgd",
-            "a pull towards the neighbours that lead: al_dsgd(best, degree)",
+            "a pull towards the neighbours of lowest loss and highest degree: al_dsgd(best, degree)",
             (0.1, 0.1),
         ),
         "amsgrad": Entry(
             ".averaging.amsgrad.amsgrad",
-            "the second moments agree among the workers: amsgrad(beta1, beta2, least)",
+            "AMSGrad with second moments averaged across workers: amsgrad(beta1, beta2, least)",
             (0.9, 0.999, 1e-6),
         ),
         "anytime": Entry(
@@ -49,18 +49,18 @@ TABLE = Table(
             "gradients at a running mean of the iterates; twice the bytes: anytime(power)",
             (1.0,),
         ),
-        "bf16": Entry(_short_for("deepsqueeze(bf16)"), "bfloat16 travels, its rounding is made up for"),
+        "bf16": Entry(_make_alias("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"),
         "blend": Entry(
             ".averaging.anchored.blend",
             "fragments in turn, blended with their average: blend(fragments, keep)",
             (4, 0.0),
         ),
         "choco": Entry(
-            ".averaging.compressed.remembered",
-            "differences to what the neighbours know, with any codec: choco(codec, gamma)",
+            ".averaging.compressed.choco",
+            "compressed differences from the neighbours' copies, with any codec: choco(codec, gamma)",
             ("top_k", None),
         ),
-        "d2": Entry(".averaging.d2.d2", "bias of unequal data taken out with the last round's change"),
+        "d2": Entry(".averaging.d2.d2", "exact diffusion, which removes the bias of heterogeneous data"),
         "dadam3": Entry(
             ".averaging.second_point.dadam3",
             "optimistic steps with adaptive moments: dadam3(beta1, beta2, beta3)",
@@ -68,36 +68,36 @@ TABLE = Table(
         ),
         "dc_s3gd": Entry(
             ".averaging.dc_s3gd.dc_s3gd",
-            "gradients corrected for the way to the late average: dc_s3gd(lam)",
+            "gradients corrected for the delay of the average: dc_s3gd(lam)",
             (0.2,),
         ),
         "decentlam": Entry(
             ".averaging.decentlam.decentlam",
-            "momentum of the step with its average, without bias: decentlam(beta)",
+            "momentum of local step plus averaging, without bias: decentlam(beta)",
             (0.9,),
         ),
         "deepsqueeze": Entry(
-            ".averaging.compressed.fed_back",
-            "parameters with any codec, what is lost is sent next: deepsqueeze(codec, gamma)",
+            ".averaging.compressed.deepsqueeze",
+            "parameters in any codec, with error feedback: deepsqueeze(codec, gamma)",
             ("int8", None),
         ),
         "diloco": Entry(
             ".averaging.outer.diloco",
-            "an outer step of Nesterov's momentum: diloco([codec,] rate, momentum)",
+            "an outer step with Nesterov momentum: diloco([codec,] rate, momentum)",
             (0.7, 0.9),
         ),
-        "fp16": Entry(_short_for("deepsqueeze(fp16)"), "float16 travels, its rounding is made up for"),
+        "fp16": Entry(_make_alias("deepsqueeze(fp16)"), "parameters in float16, with error feedback"),
         "gradient_tracking": Entry(
             ".averaging.gradient_tracking.gradient_tracking",
             "steps along an estimate of the mean gradient; twice the bytes",
         ),
-        "int4": Entry(_short_for("choco(int4)"), "differences in 4 bits, one scale for 128 numbers"),
+        "int4": Entry(_make_alias("choco(int4)"), "differences in 4 bits, one scale per 128 elements"),
         "int8": Entry(
-            _short_for("deepsqueeze(int8)"), "8 bits, one scale for 128 numbers, rounding made up for"
+            _make_alias("deepsqueeze(int8)"), "8 bits, one scale per 128 elements, with error feedback"
         ),
         "low_rank": Entry(
-            _short_for("choco(low_rank({}), {})"),
-            "differences of matrices as products of thin ones: low_rank(rank, gamma)",
+            _make_alias("choco(low_rank({}), {})"),
+            "low-rank approximations of the differences: low_rank(rank, gamma)",
             (4, 0.2),
         ),
         "moniqua": Entry(
@@ -118,10 +118,10 @@ TABLE = Table(
             "DiLoCo with a pull towards the anchor in every step: palsgd(eta, rate, momentum)",
             (0.5, 0.7, 0.9),
         ),
-        "plain": Entry(".averaging.base.Averaging", "the parameters as they are"),
+        "plain": Entry(".averaging.base.Averaging", "uncompressed parameters"),
         "powergossip": Entry(
             ".averaging.powergossip.powergossip",
-            "the main directions in which neighbours differ, found together: powergossip(rank)",
+            "low-rank differences between neighbours, by a joint power iteration: powergossip(rank)",
             (1,),
         ),
         "pullback": Entry(
@@ -134,12 +134,12 @@ TABLE = Table(
         ),
         "qg_dadam": Entry(
             ".averaging.quasi_global.qg_dadam",
-            "Adam's moments, of what the average did to the parameters: qg_dadam(beta1, beta2)",
+            "Adam with quasi-global moments, of the averaged update: qg_dadam(beta1, beta2)",
             (0.9, 0.999),
         ),
         "qg_dsgdm": Entry(
             ".averaging.quasi_global.qg_dsgdm",
-            "momentum of what the average did to the parameters: qg_dsgdm(beta)",
+            "quasi-global momentum, of the averaged update: qg_dsgdm(beta)",
             (0.9,),
         ),
         "quantimed": Entry(
@@ -148,17 +148,17 @@ TABLE = Table(
             (8, 0.5),
         ),
         "random_k": Entry(
-            _short_for("choco(random_k({}), {})"),
-            "a random run of the differences: random_k(fraction, gamma)",
+            _make_alias("choco(random_k({}), {})"),
+            "a random slice of the differences: random_k(fraction, gamma)",
             (0.1, 0.1),
         ),
         "scalecom": Entry(
             ".averaging.scalecom.scalecom",
-            "one worker in turn says which few numbers of the updates all send: scalecom(fraction, beta)",
+            "sparse updates, at indices that a rotating leader chooses: scalecom(fraction, beta)",
             (0.05, 1.0),
         ),
         "slowmo": Entry(
-            ".averaging.outer.slowmo", "an outer step of slow momentum: slowmo(beta, alpha)", (0.5, 1.0)
+            ".averaging.outer.slowmo", "an outer step with slow momentum: slowmo(beta, alpha)", (0.5, 1.0)
         ),
         "sparseloco": Entry(
             ".averaging.outer.sparseloco",
@@ -174,16 +174,16 @@ TABLE = Table(
             (4, 0.7, 0.9, 0.5),
         ),
         "top_k": Entry(
-            _short_for("choco(top_k({}), {})"),
+            _make_alias("choco(top_k({}), {})"),
             "the largest differences: top_k(fraction, gamma)",
             (0.05, 0.1),
         ),
     },
 )
-"""Defaults in a row: a text is the name of a codec, where one may stand; None the gamma that suits it."""
+"""In a row's defaults, a string names the default codec, and None means the gamma that suits the codec."""
 
 OPTIONAL_CODECS = dict.fromkeys(("diloco", "streaming_diloco"), ("int4", "int8", "bf16", "fp16"))
-"""Methods that may take a codec beside their numbers, as in ``diloco(int4, 0.7, 0.9)``, and which."""
+"""The codecs that a method accepts in addition to its numeric arguments: ``diloco(int4, 0.7, 0.9)``."""
 
 __all__ = [
     "TABLE",
@@ -206,23 +206,23 @@ names = TABLE.names
 
 
 def build(name: str) -> Averaging:
-    """The method of that name.
+    """Build an averaging method from its name.
 
     Args:
-        name: a name of the table, with numbers and a codec behind it where it takes some: ``"top_k(0.01)"``,
+        name: a name from the table, with a codec and arguments if it takes any: ``"top_k(0.01)"``,
             ``"choco(int8, 0.5)"``.
 
     Raises:
-        SettingsError: no method has that name, or it does not take these numbers.
+        SettingsError: the name is unknown, or the method does not take these arguments.
     """
-    word = name.partition("(")[0].strip()
-    row = TABLE[word]
+    base_name = name.partition("(")[0].strip()
+    row = TABLE[base_name]
     try:
         call = parse(name)
     except ValueError:
-        raise _wrong_arguments(name, word, row.defaults) from None
+        raise _wrong_arguments_error(name, base_name, row.defaults) from None
     call, options = _split_codec(name, call)
-    method: Averaging = row.make(*_arguments(name, call, row.defaults), **options)
+    method: Averaging = row.make(*_resolve_arguments(name, call, row.defaults), **options)
     return method
 
 
@@ -242,8 +242,8 @@ def _split_codec(text: str, call: Call) -> tuple[Call, dict[str, Any]]:
     return Call(call.name, numbers), {"codec": codecs.TABLE[named[0].name].make()}
 
 
-def _arguments(text: str, call: Call, defaults: tuple[Any, ...]) -> list[Any]:
-    """What stands behind the name of a method or a codec, with the defaults of what is left out."""
+def _resolve_arguments(text: str, call: Call, defaults: tuple[Any, ...]) -> list[Any]:
+    """Validate the arguments of a method or codec, fill in defaults, and build any codec among them."""
     given = call.arguments or ()
     values: list[Any] = []
     gamma = 1.0
@@ -251,9 +251,9 @@ def _arguments(text: str, call: Call, defaults: tuple[Any, ...]) -> list[Any]:
         if isinstance(default, str):
             codec = given[k] if k < len(given) else Call(default)
             if not isinstance(codec, Call):
-                raise _wrong_arguments(text, call.name, defaults)
-            row = _codec(text, codec.name)
-            numbers = _arguments(text, codec, row.defaults)
+                raise _wrong_arguments_error(text, call.name, defaults)
+            row = _get_codec_row(text, codec.name)
+            numbers = _resolve_arguments(text, codec, row.defaults)
             values.append(row.make(*numbers))
             gamma = row.gamma(*numbers)
         elif k < len(given):
@@ -264,43 +264,43 @@ def _arguments(text: str, call: Call, defaults: tuple[Any, ...]) -> list[Any]:
         if isinstance(value, Call) and value.name in {*codecs.TABLE, *TABLE}:
             raise SettingsError(
                 f"averaging={text!r} was given, with a codec for {call.name!r}",
-                "expected numbers: what a codec drops is gone where no memory keeps it, with the mean of "
-                "the parameters, or the weights of push-sum",
-                "write 'choco(int8)' or 'deepsqueeze(int8)', which remember it",
+                "expected numbers: without error feedback, a codec's error would change the mean of the "
+                "parameters, or the weights of push-sum",
+                "write 'choco(int8)' or 'deepsqueeze(int8)', which feed the error back",
             )
-    if len(given) > len(defaults) or not all(map(_fits, values, defaults)):
-        raise _wrong_arguments(text, call.name, defaults)
+    if len(given) > len(defaults) or not all(map(_matches_default, values, defaults)):
+        raise _wrong_arguments_error(text, call.name, defaults)
     return [
         int(value) if type(default) is int else value for value, default in zip(values, defaults, strict=True)
     ]
 
 
-def _fits(value: Any, default: Any) -> bool:
-    """Whether it is a number as the default is, or a codec that was made already."""
+def _matches_default(value: Any, default: Any) -> bool:
+    """Return whether an argument has the type of its default; a codec has been checked already."""
     if isinstance(default, str):
         return True
     return type(value) in (int, float) and isfinite(value) and (type(default) is not int or value % 1 == 0)
 
 
-def _codec(text: str, name: str) -> codecs.Row:
+def _get_codec_row(text: str, name: str) -> codecs.Row:
     if name in TABLE and name != "plain" and name not in codecs.TABLE:
         raise SettingsError(
             f"averaging={text!r} was given, with the method {name!r} in the place of a codec",
-            f"expected one of {', '.join(codecs.TABLE.names())}: two methods would each remember "
-            "what was lost, and send it twice",
+            f"expected one of {', '.join(codecs.TABLE.names())}: two methods would each keep "
+            "the compression error, and send it twice",
             "choose one of the two methods, with a codec in it",
         )
     return codecs.TABLE[name]
 
 
-def _wrong_arguments(text: str, name: str, defaults: tuple[Any, ...]) -> SettingsError:
-    """Something else behind a name than what it takes."""
+def _wrong_arguments_error(text: str, name: str, defaults: tuple[Any, ...]) -> SettingsError:
+    """Return the error for arguments that a method or codec does not take."""
     numbers = sum(not isinstance(default, str) for default in defaults)
     count = f"at most {numbers} number{'s' if numbers > 1 else ''}" if numbers else ""
     takes = " and ".join(part for part in ("a codec" if len(defaults) > numbers else "", count) if part)
     takes = f"{takes} in parentheses" if takes else "nothing in parentheses"
     return SettingsError(
         f"averaging={text!r} was given",
-        f"expected the name of a method, and {takes} behind {name!r}",
+        f"expected the name of a method, and {takes} after {name!r}",
         "write it like 'int8', 'top_k(0.01)' or 'choco(int8, 0.5)'",
     )

@@ -1,4 +1,4 @@
-"""Adjacent leaders: every worker is pulled towards its best neighbour and its best connected one."""
+"""AL-DSGD: every worker is pulled towards its neighbours of lowest loss and of highest degree."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
-from hf_decentral.averaging.vectors import add_, remembering, space
+from hf_decentral.averaging.vectors import add_scaled_, get_scratch, make_prepare
 from hf_decentral.errors import SettingsError, out_of_range
 from hf_decentral.rounds import Round, Row
 from hf_decentral.transport.wire import Send
@@ -20,23 +20,25 @@ logger = logging.getLogger(__name__)
 
 
 def al_dsgd(best: float, degree: float) -> Averaging:
-    """``x <- M (x + u - lr best (x - x_b) - lr degree (x - x_d))``, the pulls at the parameters before the
-    local update ``u`` (AL-DSGD: He et al. 2024, arXiv 2405.11389).
+    """Return AL-DSGD (He et al. 2024, arXiv 2405.11389), which pulls workers towards adjacent leaders.
 
-    Of a worker and those whom it hears in a round, ``b`` has the smallest loss and ``d`` hears most; where
-    nobody beats the worker itself, nothing pulls. Set ``gossip(optimizer).loss`` to the loss of each worker
-    here (``[W]``) before ``step()``; all workers' losses are exchanged. A worker whose loss is missing or not
-    finite never leads. The pulls do not keep the mean of the workers. A worker sends its parameters
-    once more to each that it leads. The published method also takes several graphs in turns and gives leaders
-    a larger weight, which is left to the topology.
+    ``x <- M (x + u - lr best (x - x_b) - lr degree (x - x_d))``; the pulls use the parameters from before the
+    local update ``u``.
+
+    Among a worker and its senders in a round, ``b`` has the lowest loss and ``d`` the most senders; if none
+    beats the worker itself, there is no pull. Set ``gossip(optimizer).loss`` to the loss of each worker of
+    this process (``[W]``) before ``step()``; all workers' losses are exchanged. A worker whose loss is
+    missing or not finite never leads. The pulls do not keep the workers' mean. A leader sends its parameters
+    once more to each follower. The paper also cycles through several graphs and gives leaders a larger
+    weight, which is left to the topology here.
 
     Args:
-        best: strength of the pull towards the smallest loss, 0 or more.
-        degree: strength of the pull towards the one that hears most, 0 or more.
+        best: strength of the pull towards the lowest loss, 0 or more.
+        degree: strength of the pull towards the highest degree, 0 or more.
     """
     for name, value in (("best", best), ("degree", degree)):
         if not 0 <= value < inf:
-            raise out_of_range(name, value, "0 or more", "0.1 is the default, 0 pulls nowhere")
+            raise out_of_range(name, value, "0 or more", "0.1 is the default, 0 turns the pull off")
     strength = best + degree
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
@@ -44,31 +46,38 @@ def al_dsgd(best: float, degree: float) -> Averaging:
         if strength and not round.idle:
             if "everybody" not in state.scratch:
                 state.scratch["everybody"] = Round.average([range(round.workers)], round.workers)
-            losses = yield Send(state.scratch["everybody"], _losses(x, round.workers, state))
+            losses = yield Send(state.scratch["everybody"], _pack_losses(x, round.workers, state))
             ranks = [loss if isfinite(loss) else inf for loss in losses[0].tolist()]
-            pull = _pull(_leaders(round, ranks), _connected(round, state), best / strength)
+            pull = _build_pull_round(
+                _find_leaders(round, ranks), _find_degree_leaders(round, state), best / strength
+            )
             if not pull.idle:
-                there = yield Send(pull, before, into=space(state, "there", x))
-                sent = add_(space(state, "sent", x).copy_(x), there.sub_(before), state.local.rate, strength)
+                leader_params = yield Send(pull, before, into=get_scratch(state, "there", x))
+                sent = add_scaled_(
+                    get_scratch(state, "sent", x).copy_(x),
+                    leader_params.sub_(before),
+                    state.local.rate,
+                    strength,
+                )
         averaged: Tensor = yield Send(round, sent, into=x)
         before.copy_(averaged)
         return averaged
 
-    return Averaging(exchange, remembering(before=True), needs(orders("atc")), informed=True, delays=False)
+    return Averaging(exchange, make_prepare(before=True), needs(orders("atc")), informed=True, delays=False)
 
 
-def _losses(x: Tensor, workers: int, state: State) -> Tensor:
-    """The losses of the workers here, ``[w, W]``: each in its own column, so that a mean holds them all."""
+def _pack_losses(x: Tensor, workers: int, state: State) -> Tensor:
+    """Return the local workers' losses ``[w, W]``, each in its own column so that a mean gathers them."""
     here, loss = state.local.workers, state.local.loss
     payload: Tensor = state.scratch.setdefault(
         "losses", x.new_zeros((len(here), workers), dtype=torch.float32)
     )
     if loss is None:
-        _warn()
+        _warn_missing_loss()
         loss = torch.full((len(here),), torch.nan)
     if loss.numel() != len(here):
         raise SettingsError(
-            f"gossip(optimizer).loss holds {loss.numel()} numbers",
+            f"gossip(optimizer).loss holds {loss.numel()} values",
             f"expected one loss for each of the {len(here)} workers of this process",
             "set it to a tensor of that length before step()",
         )
@@ -78,16 +87,16 @@ def _losses(x: Tensor, workers: int, state: State) -> Tensor:
 
 
 @cache
-def _warn() -> None:
+def _warn_missing_loss() -> None:
     logger.warning(
-        "al_dsgd heard no loss, so that nobody leads by it; set gossip(optimizer).loss to the losses of the "
-        "workers here before each step"
+        "al_dsgd was given no loss, so it cannot pull towards the best worker; set gossip(optimizer).loss to "
+        "the losses of this process's workers before each step"
     )
 
 
-def _leaders(round: Round, ranks: Sequence[float]) -> list[int]:
-    """Whom each worker follows: the one of the lowest rank that it hears, or itself unless that is lower."""
-    best: dict[int, int] = {}  # a row object shared by a group is looked through once
+def _find_leaders(round: Round, ranks: Sequence[float]) -> list[int]:
+    """Return each worker's leader: its sender of lowest rank, or itself if none ranks lower."""
+    best: dict[int, int] = {}  # a row object shared by a group is scanned once
     leaders = []
     for i, row in enumerate(round.rows):
         if id(row) not in best:
@@ -97,18 +106,18 @@ def _leaders(round: Round, ranks: Sequence[float]) -> list[int]:
     return leaders
 
 
-def _connected(round: Round, state: State) -> list[int]:
-    """The one that hears most workers, in place of the one of the smallest loss."""
+def _find_degree_leaders(round: Round, state: State) -> list[int]:
+    """Return each worker's leader by degree, that is, by number of senders."""
     cached = state.scratch.get("connected")
     if cached is None or cached[0] is not round:
         degrees = [-float(sum(j != i for j, _ in row)) for i, row in enumerate(round.rows)]
-        cached = state.scratch["connected"] = round, _leaders(round, degrees)
+        cached = state.scratch["connected"] = round, _find_leaders(round, degrees)
     leaders: list[int] = cached[1]
     return leaders
 
 
-def _pull(best: Sequence[int], connected: Sequence[int], share: float) -> Round:
-    """Row ``i``: ``share`` of the one, the rest of the other."""
+def _build_pull_round(best: Sequence[int], connected: Sequence[int], share: float) -> Round:
+    """Return the round in which each worker weights its best leader by ``share``, its other by the rest."""
     rows: list[Row] = []
     for b, d in zip(best, connected, strict=True):
         weights = {b: share} if b != d else {b: 1.0}

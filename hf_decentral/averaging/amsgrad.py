@@ -1,4 +1,4 @@
-"""Adaptive steps whose second moments agree among the workers."""
+"""Decentralized AMSGrad, whose second moments are averaged across the workers."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders, sgd_alone
-from hf_decentral.averaging.vectors import check_decay, space, wide
+from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_own_momentum, needs, orders
+from hf_decentral.averaging.vectors import check_decay, get_scratch, get_state_dtype
 from hf_decentral.codecs.base import Span
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -18,17 +18,17 @@ _STATE = ("first", "second", "largest", "tracked")
 
 
 def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
-    """Decentralized AMSGrad (Chen et al. 2021, arXiv 2109.03194, algorithm 3).
+    """Return decentralized AMSGrad (Chen et al. 2021, arXiv 2109.03194, algorithm 3).
 
-    Where moments stay on their workers, each has its own metric, and the workers may agree on a point that is
-    no optimum. Here the second moments are tracked by an average of their own, which travels with the
-    parameters: ``u <- M u``, then ``x <- M x - lr m / sqrt(max(u, least))``, then ``u <- u + v+ - v`` with
-    ``v`` the largest second moment so far; the sum of ``u`` over the workers is that of ``v``.
-    The gradient is replaced by the direction, so the local optimizer is plain SGD.
+    With purely local moments each worker has its own metric, and the workers may agree on a point that is not
+    an optimum. Here the second moments are tracked by an average that is sent with the parameters: ``u <- M
+    u``, then ``x <- M x - lr m / sqrt(max(u, least))``, then ``u <- u + v+ - v``, where ``v`` is the largest
+    second moment so far. The sum of ``u`` over the workers equals that of ``v``. The gradient is replaced by
+    the update direction, so the local optimizer must be plain SGD.
 
     Args:
-        beta1, beta2: of the first and of the second moment.
-        least: a lower bound of ``u``, and its value at the beginning.
+        beta1, beta2: decay of the first and of the second moment.
+        least: the lower bound and initial value of ``u``.
     """
     check_decay(beta1=beta1, beta2=beta2)
     if not least > 0:
@@ -38,11 +38,11 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
         for name in _STATE:
             if name not in state:
                 first = least if name in ("largest", "tracked") else 0.0
-                state[name] = torch.full_like(x, first, dtype=wide(x))
+                state[name] = torch.full_like(x, first, dtype=get_state_dtype(x))
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         size = x.shape[1]
-        sent = space(state, "sent", x, 2)
+        sent = get_scratch(state, "sent", x, 2)
         sent[:, :size].copy_(x)
         sent[:, size:].copy_(state["tracked"])
         arrived: Tensor = yield Send(round, sent, into=sent)
@@ -53,7 +53,7 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
         first, second, largest, tracked = (state[name] for name in _STATE)
         first.mul_(beta1).add_(g, alpha=1 - beta1)
         second.mul_(beta2).addcmul_(g, g, value=1 - beta2)
-        step = torch.clamp(tracked, min=least, out=space(state, "step", x))
+        step = torch.clamp(tracked, min=least, out=get_scratch(state, "step", x))
         g.copy_(step.rsqrt_().mul_(first))
         tracked.sub_(largest)
         torch.maximum(largest, second, out=largest)
@@ -62,7 +62,7 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
     return Averaging(
         exchange,
         prepare,
-        needs(orders("awc"), sgd_alone),
+        needs(orders("awc"), check_sgd_own_momentum),
         gradient=gradient,
         single=True,
         delays=False,

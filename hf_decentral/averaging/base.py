@@ -1,8 +1,8 @@
-"""What an averaging method is, and what it may ask of the plan in which it is used.
+"""The interface of an averaging method, and the checks that a method can make of its plan.
 
-A method is a generator over one bucket: it yields what is to travel, gets back what came, and returns the new
-parameters. What stands between its first step and its end happens behind the computing. :func:`plain` is the
-shortest one.
+A method is a generator over one bucket: it yields what to send, receives the result, and returns the new
+parameters. The exchange between its first ``yield`` and its end overlaps with compute. :func:`plain` is the
+shortest example.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from hf_decentral.transport.wire import Send
 
 @dataclass
 class Local:
-    """What a method may know of the workers here and of their local step."""
+    """What a method may read about this process's workers and their local step."""
 
-    workers: tuple[int, ...] = (0,)  # their numbers, one for each row
-    rate: float | Tensor = 1.0  # the learning rate: one number, or `[P]` where groups of parameters differ
+    workers: tuple[int, ...] = (0,)  # the worker index of each row
+    rate: float | Tensor = 1.0  # the learning rate: a scalar, or `[P]` if parameter groups differ
     loss: Tensor | None = None  # the latest loss of each, `[W]`, if the training loop sets it
-    stale: bool = False  # the gradients of the step at hand were taken before the average came
+    stale: bool = False  # this step's gradients were computed before the average arrived
     # What `measure` returned, summed over all buckets, `[W, k]`; see `Averaging`.
     measured: Tensor | None = None
 
 
 class State(dict[str, Any]):
-    """What a method remembers of one bucket from round to round.
+    """A method's state for one bucket, kept from round to round.
 
-    The items are part of a checkpoint. Nothing may be written to them while an exchange is under way, so that
-    beginning a round again changes nothing. ``scratch`` is memory that holds nothing between two rounds.
-    ``local`` is what the engine knows of the local step before each round.
+    The items are saved in checkpoints. They must not be written while an exchange is in flight, so that a
+    round can be restarted safely. ``scratch`` holds temporary buffers, and is not saved. The engine updates
+    ``local`` before each round.
     """
 
     def __init__(self, items: dict[str, Any] | None = None) -> None:
@@ -50,7 +50,7 @@ class State(dict[str, Any]):
 
 
 class Joined:
-    """Yielded by a method that runs in the background: after it, ``x`` and the state may be written to."""
+    """Yielded by a background method to rejoin the main thread, before it writes to ``x`` or state."""
 
 
 Exchange = Generator["Send | Joined", Any, Tensor]
@@ -58,11 +58,11 @@ Check = Callable[["Plan"], None]
 
 
 def needs(*checks: Check, push: bool = False) -> Check:
-    """One check out of several, for :attr:`Averaging.check`.
+    """Combine several checks into one, for :attr:`Averaging.check`.
 
     Args:
-        checks: functions of the plan that raise a SettingsError; those that methods share are below.
-        push: the method serves push-sum's rounds, in which only the columns of the weights sum to one.
+        checks: functions of the plan that raise a SettingsError; this module has the common ones.
+        push: the method supports push-sum rounds, in which only the columns of the weights sum to one.
     """
 
     def check(plan: Plan) -> None:
@@ -79,16 +79,16 @@ def needs(*checks: Check, push: bool = False) -> Check:
     return check
 
 
-_PLAIN = needs()
+_DEFAULT_CHECK = needs()
 
 
 def plain(x: Tensor, round: Round, state: State) -> Exchange:
-    """``x_i <- sum_j w_ij x_j``: the average of decentralized SGD (Lian et al. 2017, arXiv 1705.09056).
+    """Average the parameters, ``x_i <- sum_j w_ij x_j`` (D-PSGD: Lian et al. 2017, arXiv 1705.09056).
 
     Args:
         x: ``[W, P]``, one row for each worker of this process.
-        round: who hears whom.
-        state: empty; this method remembers nothing.
+        round: the mixing weights.
+        state: unused; this method is stateless.
     """
     averaged: Tensor = yield Send(round, x, into=x)
     return averaged
@@ -96,95 +96,95 @@ def plain(x: Tensor, round: Round, state: State) -> Exchange:
 
 @dataclass(frozen=True)
 class Averaging:
-    """One averaging method. Called with ``(x, round, state)`` it gives the :data:`Exchange` of a round."""
+    """An averaging method. Calling it with ``(x, round, state)`` returns a round's :data:`Exchange`."""
 
     # The generator over `x [W, P]`, a round and the state.
     exchange: Callable[[Tensor, Round, State], Exchange] = plain
     # Called as `prepare(x, rounds, layout, state)` while all workers hold equal parameters: before the first
-    # round, and when parameters came or went. `rounds` are those that will repeat. A method without it
-    # remembers nothing.
+    # round, and when parameters are added or removed. `rounds` are those that will repeat. A method without
+    # it is stateless.
     prepare: Callable[[Tensor, Sequence[Round], Sequence[Span], State], None] | None = None
-    # Called with the `Plan` before anything begins; raises a SettingsError where the method would not work
+    # Called with the `Plan` before training; raises a SettingsError if the method would not work
     # with its order, topology or optimizer. Write it with `needs`.
-    check: Check = _PLAIN
-    background: bool = False  # run it behind the computing from its first line; see `Joined`
+    check: Check = _DEFAULT_CHECK
+    background: bool = False  # run all of it in the background, overlapped with compute; see `Joined`
     # Called as `gradient(g, x, state)` after the average and before the local step, with the gradients
     # `g [W, P]` of a bucket, which it may change; zeros where there is none.
     gradient: Callable[[Tensor, Tensor, State], None] | None = None
-    # For a `gradient` that must know something of all buckets, such as the length of the whole gradient.
+    # For a `gradient` that needs a statistic of all buckets, such as the norm of the whole gradient.
     # Called as `measure(g, x, state)` with every bucket before the first `gradient`; returns `[W, k]`
-    # numbers, whose sum over the buckets is in `state.local.measured` then.
+    # values, whose sum over the buckets is then in `state.local.measured`.
     measure: Callable[[Tensor, Tensor, State], Tensor] | None = None
-    # Where an exchange travels for several steps, called as `land(x, arrived, state)` to bring what arrived
-    # into parameters that have moved on; None adds `arrived - sent`.
+    # If an exchange is in flight for several steps, called as `land(x, arrived, state)` to merge the result
+    # into parameters that have changed since; None adds `arrived - sent`.
     land: Callable[[Tensor, Tensor, State], None] | None = None
-    # Called as `message(x, state)` for the bytes that a worker sends, for one bucket, to each that hears it.
+    # Called as `message(x, state)` for the bytes that a worker sends, for one bucket, to each receiver.
     # A method without it sends parameters, which a collective can sum on the way.
     message: Callable[[Tensor, State], int] | None = None
-    repeats: bool = False  # it remembers something of each round, so that the rounds must come again
-    # It does nothing in idle rounds, so that an exchange may travel for several local steps.
+    repeats: bool = False  # it keeps state for each round, so the rounds must repeat
+    # It does nothing in idle rounds, so an exchange may be in flight for several local steps.
     delays: bool = True
-    informed: bool = False  # it looks at rate or loss in `state.local`
-    single: bool = False  # it changes the training of one worker too, as a momentum of its own does
-    # It writes to `x` as a round begins, before its first `yield`, and the parameters follow.
+    informed: bool = False  # it reads the rate or loss in `state.local`
+    single: bool = False  # it also changes a single worker's training, for example by its own momentum
+    # It writes to `x` as a round begins, before its first `yield`, and that is copied to the parameters.
     scales: bool = False
-    joins: bool = True  # a worker may come later, with parameters that it did not have before
+    joins: bool = True  # a worker may join later, with parameters that it did not have before
     # Called as `restart(x, state)` where `model.load_state_dict` has replaced the parameters, possibly on
     # this worker only. Needed by a method that would take the jump for training progress.
     restart: Callable[[Tensor, State], None] | None = None
 
     @property
     def combines(self) -> bool:
-        """Whether it only says how numbers travel, so that another may be used for other parameters."""
+        """Whether it only changes how parameters are sent, so that rules may mix it with other methods."""
         hooks = self.gradient, self.measure, self.land
         return not (any(hooks) or self.informed or self.single or self.scales)
 
     @property
     def real(self) -> bool:
-        """Whether it works on real numbers only: all do that remember or change something."""
+        """Whether it needs real-valued parameters, as do all methods that keep state or change gradients."""
         return self.prepare is not None or self.gradient is not None
 
     def __call__(self, x: Tensor, round: Round, state: State) -> Exchange:
         """Begin a round; in the background, idle rounds and empty buckets need no exchange."""
         if self.background and (round.idle or not x.shape[1]):
-            return _unchanged(x)
+            return _skip_exchange(x)
         return self.exchange(x, round, state)
 
 
-def _unchanged(x: Tensor) -> Exchange:
+def _skip_exchange(x: Tensor) -> Exchange:
     yield Joined()
     return x
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How an optimizer averages with its neighbours."""
+    """The resolved gossip settings of one optimizer: topology, averaging method, order and delay."""
 
     topology: Topology  # who averages with whom
-    averaging: str  # name of the averaging method, as it stands in checkpoints
+    averaging: str  # name of the averaging method, as saved in checkpoints
     method: Averaging  # that method
-    order: Order  # where the average stands relative to the local step
-    bucket_mb: float = 4.0  # about how much of a worker's parameters is exchanged as one, in megabytes
-    # Local steps from the beginning of an exchange to its landing; None: 1 in adapt-while-combine, else 0.
+    order: Order  # of the average and the local step
+    bucket_mb: float = 4.0  # approximate size of a bucket, the unit of exchange, in megabytes
+    # Local steps from starting an exchange to applying it; None: 1 in adapt-while-combine, else 0.
     delay: int | None = None
-    # The names of parameters with a plan of their own, and those plans by the rule's number, from 1 on.
+    # The rules for parameters with a plan of their own, and those plans by rule number, from 1.
     rules: tuple[Rule, ...] = ()
     others: Mapping[int, Plan] = field(default_factory=dict, repr=False, compare=False)
-    # The one that takes the local steps, while the method checks it; else None.
+    # The local optimizer; set only while the method checks it.
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
 
     def of(self, rule: int) -> Plan:
-        """The plan for the parameters of one rule; 0: those of most parameters."""
+        """Return the plan for the parameters of a rule; rule 0 is the default plan."""
         return self.others.get(rule, self)
 
     @property
     def late_by(self) -> int:
-        """Local steps that an exchange travels for beyond what the order needs."""
+        """The local steps for which an exchange is in flight, beyond the minimum of its order."""
         return 0 if self.delay is None else self.delay - self.order.least_delay
 
     @property
     def rows(self) -> tuple[tuple[str, str], ...]:
-        """What must be equal on all workers, in words."""
+        """The settings that must be equal on all workers, as ``(label, value)`` pairs."""
         return (
             ("the topology", f"{self.topology.name!r} with {self.topology.workers} workers"),
             ("its rounds", str(hash(self.topology.rounds()))),
@@ -196,7 +196,7 @@ class Plan:
         )
 
     def check_optimizer(self, optimizer: Optimizer) -> None:
-        """See that the method can work beside an optimizer."""
+        """Check that this plan's averaging methods work with an optimizer."""
         if hasattr(optimizer, "consolidate_state_dict") and getattr(optimizer, "world_size", 1) > 1:
             raise ParameterError(
                 f"a {type(optimizer).__name__} was given, which divides the parameters among the workers",
@@ -215,7 +215,7 @@ class Plan:
 
 
 def orders(*values: str) -> Check:
-    """The average stands in one of these places relative to the local step."""
+    """Return a check that the plan's order is one of ``values``."""
 
     def check(plan: Plan) -> None:
         if plan.order.value not in values:
@@ -229,11 +229,11 @@ def orders(*values: str) -> Check:
 
 
 def mean_of_all(plan: Plan) -> None:
-    """Every round is the mean of all workers who take part in it."""
+    """Check that every round is the mean of all participating workers."""
     if not _is_mean_of_all(plan.topology):
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}",
-            "expected rounds that are the mean of all workers, since it keeps one model that all have",
+            "expected rounds that are the mean of all workers, since all of them must hold the same model",
             "use topology 'complete', or 'every(8, complete)' for a round in every eighth step",
         )
 
@@ -246,31 +246,30 @@ def _is_mean_of_all(topology: Topology) -> bool:
 
 
 def mutual(plan: Plan) -> None:
-    """Any two workers hear each other with the same weight."""
+    """Check that every round's weights are symmetric."""
     if not all(round.mutual for round in plan.topology.active()):
         raise SettingsError(
-            f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, in which a worker "
-            "hears others than those who hear it, or with another weight",
-            "expected workers that hear each other with one weight, since the two of a pair work out "
-            "together in what they differ",
+            f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, whose weights "
+            "are not symmetric",
+            "expected symmetric weights, since two neighbours estimate their difference together",
             "use 'ring', 'aer' or another undirected topology, or averaging 'low_rank'",
         )
 
 
-def one_matrix(plan: Plan) -> None:
-    """The weights are the same in every step."""
+def check_static_weights(plan: Plan) -> None:
+    """Check that the mixing weights are the same in every step."""
     rounds = plan.topology.repeated()
     if plan.topology.workers > 1 and (rounds is None or len(rounds) != 1 or plan.topology.least):
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, whose rounds "
             "change",
-            "expected the same weights in every step, since what this method remembers belongs to them",
-            "use topology 'ring' or 'complete', or averaging 'gradient_tracking', which any rounds suit",
+            "expected the same weights in every step, since this method's state depends on them",
+            "use topology 'ring' or 'complete', or averaging 'gradient_tracking', which takes any rounds",
         )
 
 
-def sgd(plan: Plan) -> None:
-    """The local optimizer is SGD."""
+def check_sgd(plan: Plan) -> None:
+    """Check that the local optimizer is SGD."""
     if plan.optimizer is not None and not isinstance(plan.optimizer, torch.optim.SGD):
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with optimizer {type(plan.optimizer).__name__}",
@@ -279,22 +278,22 @@ def sgd(plan: Plan) -> None:
         )
 
 
-def sgd_alone(plan: Plan) -> None:
-    """The local optimizer is SGD without momentum."""
-    sgd(plan)
+def check_sgd_own_momentum(plan: Plan) -> None:
+    """Check that the local optimizer is SGD without momentum, for a method that has its own."""
+    check_sgd(plan)
     for group in plan.optimizer.param_groups if plan.optimizer is not None else ():
         if group["momentum"]:
             momentum, name = float(group["momentum"]), plan.averaging.partition("(")[0]
             raise SettingsError(
                 f"averaging={plan.averaging!r} was given with SGD(momentum={momentum:g})",
-                "expected momentum=0: the method has a momentum of its own, and two multiply the step",
+                "expected momentum=0: the method has a momentum of its own, and the two would compound",
                 f"set momentum=0, and write the method's as '{name}({momentum:g})' to change its default",
             )
 
 
-def plain_sgd(plan: Plan) -> None:
-    """The same for a method whose first argument is not a momentum."""
-    sgd(plan)
+def check_plain_sgd(plan: Plan) -> None:
+    """Check that the local optimizer is SGD without momentum, for a method that has none either."""
+    check_sgd(plan)
     for group in plan.optimizer.param_groups if plan.optimizer is not None else ():
         if group["momentum"]:
             raise SettingsError(
@@ -307,17 +306,17 @@ def plain_sgd(plan: Plan) -> None:
 # ---- errors that methods share ----
 
 
-def codec_expands(codec: str, code_bytes: int, bytes: int) -> SettingsError:
-    """A codec whose messages are longer than what they stand for."""
+def oversized_message_error(codec: str, payload_bytes: int, bytes: int) -> SettingsError:
+    """Return the error for a codec whose messages are larger than the uncompressed parameters."""
     return SettingsError(
-        f"codec {codec} was given, which makes {code_bytes:,} bytes of {bytes:,} bytes of parameters",
+        f"codec {codec} was given, which sends {payload_bytes:,} bytes for {bytes:,} bytes of parameters",
         "expected one that sends less than the parameters themselves",
         "choose a smaller fraction or rank or another codec, or averaging 'plain'",
     )
 
 
 def no_complex() -> SettingsError:
-    """A method that encodes or corrects real numbers, and complex parameters."""
+    """Return the error for complex parameters under a method that needs real ones."""
     return SettingsError(
         "complex parameters were given to an averaging method that encodes or corrects",
         "real parameters",

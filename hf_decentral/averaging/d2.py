@@ -1,12 +1,12 @@
-"""D2 (exact diffusion): the bias of unequal data is taken out with what the last round changed."""
+"""D2 (exact diffusion), which removes the bias of heterogeneous data with a correction term."""
 
 from __future__ import annotations
 
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, Plan, State, needs, one_matrix, orders
-from hf_decentral.averaging.vectors import remembering, space
+from hf_decentral.averaging.base import Averaging, Exchange, Plan, State, check_static_weights, needs, orders
+from hf_decentral.averaging.vectors import get_scratch, make_prepare
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -15,30 +15,29 @@ _SLACK = 1e-9
 
 
 def d2() -> Averaging:
-    """With ``h`` the parameters after the local step, of whatever optimizer, and a correction ``c``:
+    """Return D2, also called exact diffusion: ``x <- M (h + c);  c <- x - h``.
 
-    ``x <- M (h + c);  c <- x - h``
-
-    For SGD these are the iterates of ``x+ = M (2 x - x- - lr (g - g-))`` (Tang et al. 2018, arXiv 1803.07068;
-    exact diffusion: Yuan et al. 2017, arXiv 1702.05122): with a constant rate the exact optimum, for the
-    bytes of a plain average. The weights must stay the same, with eigenvalues above -1/3: ``lazy(ring)``.
-    ``c`` sums up the rounding of all rounds, so that long runs want single precision or better.
+    ``h`` are the parameters after the local step of any optimizer, and ``c`` is the correction. For SGD these
+    are the iterates of ``x+ = M (2 x - x- - lr (g - g-))`` (Tang et al. 2018, arXiv 1803.07068; Yuan et al.
+    2017, arXiv 1702.05122), which reach the exact optimum with a constant rate and the bytes of a plain
+    average. The weights must be static, with eigenvalues above -1/3, as in ``lazy(ring)``. ``c`` accumulates
+    the rounding error of all rounds, so long runs need float32 or better.
     """
-    check = needs(orders("atc"), one_matrix, _shrinks)
-    return Averaging(_exchange, remembering("correction"), check, joins=False, delays=False)
+    check = needs(orders("atc"), check_static_weights, _check_stable)
+    return Averaging(_exchange, make_prepare("correction"), check, joins=False, delays=False)
 
 
 def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
     c = state["correction"]
-    payload = space(state, "payload", x)
+    payload = get_scratch(state, "payload", x)
     sums = yield Send(round, payload.copy_(x).add_(c), into=payload)
     torch.sub(sums, x, out=c)
     return x.copy_(sums)
 
 
-def _shrinks(plan: Plan) -> None:
+def _check_stable(plan: Plan) -> None:
     topology = plan.topology
-    factor = growth(topology(0).matrix()) if topology.workers > 1 else 0.0
+    factor = _compute_growth(topology(0).matrix()) if topology.workers > 1 else 0.0
     if not factor < 1 - _SLACK:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {topology.name!r}, under which it "
@@ -48,8 +47,8 @@ def _shrinks(plan: Plan) -> None:
         )
 
 
-def growth(weights: Tensor) -> float:
-    """By how much a step without gradients multiplies a difference between workers at worst.
+def _compute_growth(weights: Tensor) -> float:
+    """Return the worst factor by which a step without gradients multiplies a difference between workers.
 
     That is the largest root of ``z^2 - 2 l z + l`` over the eigenvalues ``l`` of ``M`` without the mean; for
     real ones it is below 1 from -1/3 on, exclusive, up to 1.

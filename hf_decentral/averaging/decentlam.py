@@ -1,27 +1,37 @@
-"""DecentLaM: heavy-ball momentum of the step with its average, so that momentum adds no bias."""
+"""DecentLaM: heavy-ball momentum of the local step plus the averaging, so that momentum adds no bias."""
 
 from __future__ import annotations
 
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, Plan, State, needs, one_matrix, orders, sgd_alone
-from hf_decentral.averaging.vectors import add_, check_decay, inverse, remembering, restart
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    Plan,
+    State,
+    check_sgd_own_momentum,
+    check_static_weights,
+    needs,
+    orders,
+)
+from hf_decentral.averaging.vectors import add_scaled_, check_decay, invert_rate, make_prepare, reset_state
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
 
 def decentlam(beta: float) -> Averaging:
-    """``g~ = (x - M (x - lr g)) / lr;  m <- beta m + g~;  x <- x - lr m`` (Yuan et al. 2021, arXiv
-    2104.11981).
+    """Return DecentLaM (Yuan et al. 2021, arXiv 2104.11981).
 
-    It ends where plain averaging ends with the same rate, whatever ``beta``; with local momentum the bias is
-    that of a rate of ``lr / (1 - beta)``. The weights must be symmetric and stay the same: with rounds that
-    take turns, the momentum of differences grows without bound.
+    ``g~ = (x - M (x - lr g)) / lr;  m <- beta m + g~;  x <- x - lr m``
+
+    For any ``beta`` it converges to the same point as plain averaging with the same rate, whereas local
+    momentum has the bias of the rate ``lr / (1 - beta)``. The weights must be symmetric and static: with
+    alternating rounds, the momentum of the differences grows without bound.
 
     Args:
-        beta: of the momentum, from 0 to below 1.
+        beta: momentum, in [0, 1).
     """
     check_decay(beta=beta)
 
@@ -29,30 +39,30 @@ def decentlam(beta: float) -> Averaging:
         averaged: Tensor = yield Send(round, x, into=x)
         m, before, rate = state["momentum"], state["before"], state.local.rate
         m.mul_(beta)
-        gained = before.sub_(averaged).mul_(inverse(rate))  # g~
-        add_(averaged, m, rate, -1.0)  # x - lr (beta m + g~) without a division where the rate is 0
+        gained = before.sub_(averaged).mul_(invert_rate(rate))  # g~
+        add_scaled_(averaged, m, rate, -1.0)  # x - lr (beta m + g~) without a division where the rate is 0
         m.add_(gained)
         before.copy_(averaged)
         return averaged
 
     return Averaging(
         exchange,
-        remembering("momentum", before=True),
-        needs(orders("atc"), one_matrix, _symmetric, sgd_alone),
+        make_prepare("momentum", before=True),
+        needs(orders("atc"), check_static_weights, _check_symmetric, check_sgd_own_momentum),
         informed=True,
         single=True,
         joins=False,
-        restart=restart,
+        restart=reset_state,
         delays=False,
     )
 
 
-def _symmetric(plan: Plan) -> None:
+def _check_symmetric(plan: Plan) -> None:
     weights = plan.topology(0).matrix()
     if not torch.allclose(weights, weights.T, rtol=0, atol=1e-12):
         raise SettingsError(
-            f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, in which some "
-            "hear whom they do not tell",
+            f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, whose weights "
+            "are not symmetric",
             "expected symmetric weights, without which the differences between workers may grow",
             "use topology 'ring' or 'complete', or averaging 'qg_dsgdm'",
         )

@@ -5,22 +5,21 @@ from __future__ import annotations
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
-from hf_decentral.averaging.vectors import add_, inverse, remembering, space
+from hf_decentral.averaging.vectors import add_scaled_, get_scratch, invert_rate, make_prepare
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
 
 def gradient_tracking() -> Averaging:
-    """With ``u`` the local update of any optimizer, and a correction ``c`` that sums to 0 over the workers:
+    """Return gradient tracking: ``x <- M (x + u + c);  c <- M (c + u) - u``.
 
-    ``x <- M (x + u + c);  c <- M (c + u) - u``
-
-    For SGD these are the iterates of ``x <- M (x - lr y);  y <- M y + g+ - g`` (DIGing: Nedić et al. 2017,
-    arXiv 1607.03218) with ``lr y = -(u + c)``, also where the rate changes: ``c`` is kept in units of the
-    gradient. With a constant rate it ends in the exact optimum, however unequal the data and whatever the
-    rounds; in an idle round the correction still acts. Two vectors travel in one message.
+    ``u`` is the local update of any optimizer, and the correction ``c`` sums to 0 over the workers. For SGD
+    these are the iterates of ``x <- M (x - lr y);  y <- M y + g+ - g`` (DIGing: Nedić et al. 2017, arXiv
+    1607.03218) with ``lr y = -(u + c)``. That holds for a changing rate too, since ``c`` is kept in units of
+    the gradient. With a constant rate it reaches the exact optimum for any data split and any rounds; the
+    correction also acts in idle rounds. Each message holds two vectors.
     """
-    prepare = remembering("correction", before=True)
+    prepare = make_prepare("correction", before=True)
     return Averaging(_exchange, prepare, needs(orders("atc")), informed=True, joins=False, delays=False)
 
 
@@ -28,12 +27,12 @@ def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
     c, before, rate = state["correction"], state["before"], state.local.rate
     if round.idle:  # c stays as it is
         yield Send(round, x, into=x)
-        before.copy_(add_(x, c, rate))
+        before.copy_(add_scaled_(x, c, rate))
         return x
-    size, per_rate = x.shape[1], inverse(rate)
-    payload = space(state, "payload", x, 2)
+    size, per_rate = x.shape[1], invert_rate(rate)
+    payload = get_scratch(state, "payload", x, 2)
     payload[:, size:].copy_(x).sub_(before).mul_(per_rate).add_(c)
-    add_(payload[:, :size].copy_(x), c, rate)
+    add_scaled_(payload[:, :size].copy_(x), c, rate)
     sums = yield Send(round, payload, into=payload)
     c.copy_(before).sub_(x).mul_(per_rate).add_(sums[:, size:])
     before.copy_(x.copy_(sums[:, :size]))

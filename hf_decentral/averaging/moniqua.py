@@ -1,4 +1,4 @@
-"""Averages of parameters sent modulo a bound: few bits, no memory, for workers that are near each other."""
+"""Moniqua: gossip in few bits and without state, by sending parameters modulo a bound."""
 
 from __future__ import annotations
 
@@ -9,31 +9,32 @@ from typing import cast
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State
-from hf_decentral.averaging.compressed import allocate_scratch, coded_bytes, encode
+from hf_decentral.averaging.compressed import allocate_scratch, count_message_bytes, encode_rows
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.modulo import Modulo
 from hf_decentral.errors import ParameterError, out_of_range
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
-# A share of half the bound. Differences of many parameters spread: before one of them passes half the bound,
-# and would be decoded as another number, some are seen in the last eighth of it.
+# A fraction of half the bound. A difference beyond half the bound would be decoded wrongly and go unnoticed;
+# but among many parameters, some reach the last eighth of that range first.
 MARGIN = 0.125
 
 
 def moniqua(bits: float, bound: float) -> Averaging:
-    """Send ``x mod bound`` in a few bits; a receiver finds the whole number next to its own (Moniqua: Lu and
-    De Sa 2020, arXiv 2002.11787). Nothing is remembered, and what rounding adds is smaller than a step.
+    """Return Moniqua (Lu and De Sa 2020, arXiv 2002.11787), which sends ``x mod bound`` in a few bits.
 
-    ``x_i <- x_i + sum_j w_ij (C_j - C_i)``, right while ``|x_i - x_j| < bound / 2`` for every parameter.
+    A receiver decodes the value nearest to its own: ``x_i <- x_i + sum_j w_ij (C_j - C_i)``. That is correct
+    while ``|x_i - x_j| < bound / 2`` for every parameter. There is no residual, and the rounding error is
+    below one quantization step.
 
     Args:
         bits: 8 or 4.
         bound: about four times the largest difference between neighbours.
 
     Raises:
-        SettingsError: another number of bits, or a bound that is not above 0.
-        ParameterError: (in a round) workers nearly as far apart as half the bound.
+        SettingsError: ``bits`` is not 8 or 4, or ``bound`` is not positive.
+        ParameterError: in a round, neighbours differ by nearly half the bound.
     """
     if bits not in (4, 8):
         raise out_of_range("bits", bits, "8 or 4", "8 is the default")
@@ -46,28 +47,27 @@ def moniqua(bits: float, bound: float) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         codec = cast(Modulo, state.scratch["codec"])
-        code, moved = allocate_scratch(x, codec, state)
+        messages, moved = allocate_scratch(x, codec, state)
         codec.widest.zero_()
-        encode(codec, moved.copy_(x), code, state)
-        yield Send(round, code, into=moved, codec=codec)
+        encode_rows(codec, moved.copy_(x), messages, state)
+        yield Send(round, messages, into=moved, codec=codec)
         yield Joined()
-        _near(codec.widest, bound, round, state)
+        _check_within_bound(codec.widest, bound, round, state)
         x.add_(moved)
         state["sent"] = state.get("sent", 0) + 1
         return x
 
-    return Averaging(exchange, prepare, background=True, message=coded_bytes)
+    return Averaging(exchange, prepare, background=True, message=count_message_bytes)
 
 
-def _near(widest: Tensor, bound: float, round: Round, state: State) -> None:
-    """See that nobody here is too far from those whom it heard."""
+def _check_within_bound(widest: Tensor, bound: float, round: Round, state: State) -> None:
+    """Check that no worker of this process is too far from its senders to decode their messages."""
     for row, distance in enumerate(widest.tolist()):
         if distance > (1 - MARGIN) * bound / 2:
             worker = state.local.workers[row]
             raise ParameterError(
                 f"a parameter of worker {worker} is {distance:.4g} or more away from one of the workers "
                 f"{', '.join(map(str, round.senders(worker)))}, with averaging 'moniqua' and bound {bound:g}",
-                f"expected less than {bound / 2:g}, half the bound, beyond which another number would be "
-                "decoded",
+                f"expected less than {bound / 2:g}, half the bound, beyond which a wrong value is decoded",
                 f"give a larger bound, as 'moniqua(8, {2 * bound:g})', or a smaller learning rate",
             )

@@ -1,4 +1,4 @@
-"""Neighbours find the directions in which their matrices differ most, together, and move along them."""
+"""PowerGossip: neighbours exchange a low-rank approximation of their difference, found by power iteration."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, mutual, needs
-from hf_decentral.averaging.vectors import space, wide
+from hf_decentral.averaging.vectors import get_scratch, get_state_dtype
 from hf_decentral.codecs.base import Span, finite_
 from hf_decentral.codecs.low_rank import check_rank, is_worth_factorizing, list_matrices
 from hf_decentral.errors import wrong_checkpoint
@@ -19,16 +19,15 @@ from hf_decentral.transport.wire import Send
 
 
 def powergossip(rank: int) -> Averaging:
-    """A step of a power iteration on each neighbour's difference (PowerGossip: Vogels et al. 2020, arXiv
-    2008.01425). It remembers a thin matrix for each neighbour, and needs no further setting.
+    """Return PowerGossip (Vogels et al. 2020, arXiv 2008.01425): one power step per edge and round.
 
-    For every pair that talks, with ``D = X_j - X_i`` for ``i < j`` and ``Q`` from the round before::
+    For every edge, with ``D = X_j - X_i`` for ``i < j`` and ``Q`` from the round before::
 
         P = orthonormal(D Q);  Q <- D^T P;  X_i += w_ij P Q^T;  X_j -= w_ij P Q^T
 
-    which takes two messages, ``X Q`` and ``X^T P``, and is a projection of ``D``. All pairs see the same
-    ``X``; they talk in turns in which nobody has two partners. Parameters with one axis, and matrices that
-    two thin ones would not make smaller, are sent as they are.
+    That takes two messages, ``X Q`` and ``X^T P``, and is a projection of ``D``. All edges see the same
+    ``X``, and are processed one matching at a time. Vectors, and matrices whose factors would be no smaller,
+    are sent uncompressed. The state is one ``Q`` per neighbour, and there is no step size to tune.
 
     Args:
         rank: columns of ``P`` and ``Q``.
@@ -36,72 +35,74 @@ def powergossip(rank: int) -> Averaging:
     check_rank(rank)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-        parts = state.scratch["parts"] = _Parts(rank, layout)
+        parts = state.scratch["parts"] = _MessageLayout(rank, layout)
         lengths = (parts.left, parts.left, parts.right, parts.right)  # both messages, own and the partner's
-        state.scratch["messages"] = [x.new_zeros((len(x), length), dtype=wide(x)) for length in lengths]
+        state.scratch["messages"] = [
+            x.new_zeros((len(x), length), dtype=get_state_dtype(x)) for length in lengths
+        ]
         for round in rounds:
             if round.idle:
                 continue
             name, shape = f"directions {round.key}", (len(x), len(round.matchings), parts.right)
             if name not in state:
-                state[name] = _start(parts, x).expand(shape).clone()
+                state[name] = _draw_initial_directions(parts, x).expand(shape).clone()
             elif state[name].shape != shape:
                 before = f"averaging '{name}' of {list(state[name].shape)}"
                 raise wrong_checkpoint(before, f"one of {list(shape)}")
             state.scratch[name] = torch.empty_like(state[name])
 
     def message(x: Tensor, state: State) -> int:
-        parts: _Parts = state.scratch["parts"]
-        return (parts.left + parts.right) * wide(x).itemsize
+        parts: _MessageLayout = state.scratch["parts"]
+        return (parts.left + parts.right) * get_state_dtype(x).itemsize
 
     return Averaging(_exchange, prepare, needs(mutual), background=True, repeats=True, message=message)
 
 
 def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
-    """The matchings of a round in turns; what was found is brought into ``x`` and the state at the end."""
-    parts: _Parts = state.scratch["parts"]
+    """Exchange along each matching of the round in turn, and update ``x`` and the state at the end."""
+    parts: _MessageLayout = state.scratch["parts"]
     first, their_first, second, their_second = state.scratch["messages"]
     name = f"directions {round.key}"
-    known, following = state[name], state.scratch[name]  # [W, matchings, right]
-    values = x if x.dtype == known.dtype else space(state, "wide", x).copy_(x)
-    moved = space(state, "moved", x).zero_()
+    known, updated = state[name], state.scratch[name]  # [W, matchings, right]
+    values = x if x.dtype == known.dtype else get_scratch(state, "wide", x).copy_(x)
+    moved = get_scratch(state, "moved", x).zero_()
     for k, swap in enumerate(round.swaps):
-        weights = [_signed(round, swap, worker) for worker in state.local.workers]
+        weights = [_get_signed_weight(round, swap, worker) for worker in state.local.workers]
         with record_function("hf_decentral: encode"):
             for own, message, directions in zip(values, first, known[:, k], strict=True):
                 for part in parts.thin:
-                    torch.mm(part.matrix(own), part.image(directions), out=part.product(message))
-                for place, there in parts.plain:
-                    message[there] = own[place]
+                    torch.mm(part.view_matrix(own), part.view_right(directions), out=part.view_left(message))
+                for place, in_message in parts.plain:
+                    message[in_message] = own[place]
         yield Send(swap, first, into=their_first)
         for i, weight in enumerate(weights):
             if not weight:
-                continue  # nobody to talk to
-            gap = _gap(first[i], their_first[i], weight)
+                continue  # no partner in this matching
+            gap = _compute_difference(first[i], their_first[i], weight)
             for part in parts.thin:
-                product = part.product(gap)
-                product.copy_(torch.linalg.qr(product).Q)
-                torch.mm(part.matrix(values[i]).T, product, out=part.image(second[i]))
-            for place, there in parts.plain:
-                moved[i, place].add_(gap[there], alpha=weight)
+                left = part.view_left(gap)
+                left.copy_(torch.linalg.qr(left).Q)
+                torch.mm(part.view_matrix(values[i]).T, left, out=part.view_right(second[i]))
+            for place, in_message in parts.plain:
+                moved[i, place].add_(gap[in_message], alpha=weight)
         if parts.thin:
             yield Send(swap, second, into=their_second)
             for i, weight in enumerate(weights):
-                gap = _gap(second[i], their_second[i], weight)
+                gap = _compute_difference(second[i], their_second[i], weight)
                 for part in parts.thin:
-                    image, product = part.image(gap), part.product(their_first[i])
-                    part.matrix(moved[i]).addmm_(product, image.T, alpha=weight)
-                    # The next round begins with the images; with the old directions where one is nothing.
-                    new = torch.where((image != 0).any(0), image, part.image(known[i, k]))
-                    part.image(following[i, k]).copy_(new)
+                    right, left = part.view_right(gap), part.view_left(their_first[i])
+                    part.view_matrix(moved[i]).addmm_(left, right.T, alpha=weight)
+                    # Warm-start the next round from the new Q; a zero column keeps its old direction.
+                    new = torch.where((right != 0).any(0), right, part.view_right(known[i, k]))
+                    part.view_right(updated[i, k]).copy_(new)
     yield Joined()
     x.add_(moved)
-    known.copy_(following)
+    known.copy_(updated)
     return x
 
 
-def _signed(round: Round, swap: Round, worker: int) -> float:
-    """The weight of a worker's partner, negative for one of a lower number; 0 without a partner."""
+def _get_signed_weight(round: Round, swap: Round, worker: int) -> float:
+    """Return the weight of a worker's partner: negative if that has a lower index, 0 without one."""
     partner = swap.rows[worker][0][0]
     if partner == worker:
         return 0.0
@@ -109,15 +110,17 @@ def _signed(round: Round, swap: Round, worker: int) -> float:
     return weight if worker < partner else -weight
 
 
-def _gap(own: Tensor, theirs: Tensor, weight: float) -> Tensor:
-    """The higher worker's numbers less the lower one's, in the place of ``theirs``: the same bits on both
-    sides. Zero where one of them is not finite."""
+def _compute_difference(own: Tensor, theirs: Tensor, weight: float) -> Tensor:
+    """Overwrite ``theirs`` with the higher worker's values minus the lower one's, and return it.
+
+    Both sides get the same bits. Entries that are not finite become zero.
+    """
     theirs.sub_(own)
     return finite_(theirs.neg_() if weight < 0 else theirs)
 
 
-class _Thin(NamedTuple):
-    """A matrix in a bucket, and where its products with thin ones lie in the two messages."""
+class _FactorizedMatrix(NamedTuple):
+    """The location of a factorized matrix in its bucket, and of its two factors in the messages."""
 
     place: slice
     rows: int
@@ -125,31 +128,31 @@ class _Thin(NamedTuple):
     first: slice
     second: slice
 
-    def matrix(self, x: Tensor) -> Tensor:
-        """``[m, n]`` out of a bucket ``[P]``."""
+    def view_matrix(self, x: Tensor) -> Tensor:
+        """Return the ``[m, n]`` view of a bucket ``[P]``."""
         return x[self.place].view(self.rows, self.columns)
 
-    def product(self, message: Tensor) -> Tensor:
-        """``[m, rank]`` out of the first message."""
+    def view_left(self, message: Tensor) -> Tensor:
+        """Return the ``[m, rank]`` view of the first message."""
         return message[self.first].view(self.rows, -1)
 
-    def image(self, message: Tensor) -> Tensor:
-        """``[n, rank]`` out of the second message."""
+    def view_right(self, message: Tensor) -> Tensor:
+        """Return the ``[n, rank]`` view of the second message."""
         return message[self.second].view(self.columns, -1)
 
 
-class _Parts:
-    """How the numbers of a bucket lie in the two messages of a pair.
+class _MessageLayout:
+    """The layout of a bucket in the two messages of a pair.
 
     Attributes:
-        thin: matrices of which products travel.
-        plain: where the other parameters lie in the bucket, and where in the first message.
-        left: numbers of the first message.
-        right: numbers of the second one.
+        thin: the matrices that are sent as factors.
+        plain: the slices of the other parameters in the bucket, and in the first message.
+        left: elements of the first message.
+        right: elements of the second one.
     """
 
     def __init__(self, rank: int, layout: Sequence[Span]) -> None:
-        self.thin: list[_Thin] = []
+        self.thin: list[_FactorizedMatrix] = []
         self.plain: list[tuple[slice, slice]] = []
         self.left = self.right = 0
         for offset, rows, columns in list_matrices(layout):
@@ -158,15 +161,15 @@ class _Parts:
                 self.left += rank * rows
                 second = slice(self.right, self.right + rank * columns)
                 self.right = second.stop
-                self.thin.append(_Thin(place, rows, columns, slice(first, self.left), second))
+                self.thin.append(_FactorizedMatrix(place, rows, columns, slice(first, self.left), second))
             else:
                 self.left += rows * columns
                 self.plain.append((place, slice(first, self.left)))
 
 
-def _start(parts: _Parts, x: Tensor) -> Tensor:
-    """Directions with which every pair begins, ``[right]``; of a matrix the same, whatever else is there."""
+def _draw_initial_directions(parts: _MessageLayout, x: Tensor) -> Tensor:
+    """Return the initial directions ``[right]`` of every pair; a matrix's do not depend on its bucket."""
     drawn = torch.zeros(parts.right, dtype=torch.float64)
     for part in parts.thin:
         drawn[part.second].normal_(generator=torch.Generator().manual_seed(0))
-    return drawn.to(x.device, wide(x))
+    return drawn.to(x.device, get_state_dtype(x))

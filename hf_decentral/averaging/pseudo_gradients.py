@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Exchange, Joined, State
-from hf_decentral.averaging.compressed import encode
-from hf_decentral.averaging.vectors import remember, restart, wide
+from hf_decentral.averaging.compressed import encode_rows
+from hf_decentral.averaging.vectors import get_state_dtype, init_zeros, reset_state
 from hf_decentral.codecs.base import Codec, Span
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -30,9 +30,9 @@ def prepare_feedback(codec: Codec, x: Tensor, layout: Sequence[Span], state: Sta
     """Fit the codec to a bucket, and create anchor and residual unless they came from a checkpoint."""
     fitted = state.scratch["codec"] = codec.fit(layout)
     fitted.spreads = True  # or each round would reset a diverged worker to the anchor, and hide it
-    remember(state, "residual", x)
+    init_zeros(state, "residual", x)
     if "anchor" not in state:
-        state["anchor"] = x.to(wide(x), copy=True)
+        state["anchor"] = x.to(get_state_dtype(x), copy=True)
 
 
 def request_restart(x: Tensor, state: State) -> None:
@@ -47,23 +47,23 @@ def schedule_restart(mean: Tensor, state: State) -> bool:
     return "restart due" in state
 
 
-def restartable(exchange: Callable[..., Exchange]) -> Callable[..., Exchange]:
+def make_restartable(exchange: Callable[..., Exchange]) -> Callable[..., Exchange]:
     """Return an exchange that, when a restart is due, makes the mean of the parameters everyone's anchor."""
 
-    def either(x: Tensor, round: Round, state: State) -> Exchange:
+    def exchange_or_restart(x: Tensor, round: Round, state: State) -> Exchange:
         if "restart due" not in state:
             return (yield from exchange(x, round, state))
         mean: Tensor = yield Send(round, x, into=torch.empty_like(x))
         yield Joined()
         del state["restart due"]
         state.pop("restart", None)
-        restart(mean, state)
+        reset_state(mean, state)
         return mean
 
-    return either
+    return exchange_or_restart
 
 
-def compressed_mean(
+def exchange_compressed_mean(
     x: Tensor, round: Round, state: State, span: slice = WHOLE, decay: float = 1.0
 ) -> Generator[Send | Joined, Any, Tensor | None]:
     """Return ``mean_j C(e_j)`` with ``e_i = decay residual_i + anchor - x_i``, and keep ``e_i - C(e_i)``.
@@ -76,17 +76,19 @@ def compressed_mean(
     """
     codec: Codec = state.scratch["codec"]
     own, residual = x[:, span], state["residual"][:, span]
-    if not own.numel():  # more fragments than numbers
+    if not own.numel():  # more fragments than elements
         yield Joined()
         return torch.empty_like(residual)
     # Half-precision parameters started from the rounded anchor; that rounding is not progress.
     start = state["anchor"][:, span].to(x.dtype)
-    total = (start.to(wide(x)) - own).masked_fill_(start == own, 0.0)  # also for the infinities of a mask
+    total = (start.to(get_state_dtype(x)) - own).masked_fill_(
+        start == own, 0.0
+    )  # also for the infinities of a mask
     total.add_(residual, alpha=decay)
     if "restart" in state:
         total.fill_(torch.nan)
     messages = x.new_zeros((len(x), codec.size(own.shape[1])), dtype=torch.uint8)
-    encode(codec, total, messages, state)
+    encode_rows(codec, total, messages, state)
     mean: Tensor = yield Send(round, messages, into=torch.empty_like(total), codec=codec)
     for row, message in zip(total, messages, strict=True):
         codec.add_(row, message, -1.0)

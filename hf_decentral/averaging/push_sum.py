@@ -1,4 +1,4 @@
-"""Averages along directed rounds, where a worker need not know who hears it."""
+"""Push-sum: averaging over directed graphs whose weights are only column-stochastic."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
-from hf_decentral.averaging.vectors import space, wide
+from hf_decentral.averaging.vectors import get_scratch, get_state_dtype
 from hf_decentral.codecs.base import Span
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
 
 def push_sum() -> Averaging:
-    """``n_i <- sum_j w_ij n_j``, ``w_i <- sum_j w_ij w_j``, ``x_i = n_i / w_i``.
+    """Return push-sum: ``n_i <- sum_j w_ij n_j``, ``w_i <- sum_j w_ij w_j``, ``x_i = n_i / w_i``.
 
     SGP in adapt-then-combine, 1-OSGP in adapt-while-combine (Assran et al. 2018, arXiv 1811.10792). Only the
     columns of the weights must sum to one; where the rows do too, every ``w_i`` stays one and the rule is the
@@ -25,20 +25,20 @@ def push_sum() -> Averaging:
 
 
 def _prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-    """All workers begin with weight one."""
+    """Initialize the numerators to the parameters, and all weights to one."""
     if "mass" not in state:
-        state["mass"] = torch.cat([x, x.new_ones(len(x), 1)], 1).to(wide(x))
+        state["mass"] = torch.cat([x, x.new_ones(len(x), 1)], 1).to(get_state_dtype(x))
 
 
 def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
-    """``state["mass"]`` is ``[W, P + 1]``: the numerators and, last, the weights."""
+    """Run one round on ``state["mass"]``, ``[W, P + 1]``: the numerators and, last, the weights."""
     mass: Tensor = state["mass"]
     numerator, weight = mass[:, :-1], mass[:, -1:]
-    moved = space(state, "moved", x)
+    moved = get_scratch(state, "moved", x)
     torch.div(numerator, weight, out=moved)
     still = None if x.dtype == moved.dtype else moved.to(x.dtype) == x
     torch.sub(x, moved, out=moved)
-    if still is not None:  # what x cannot express must not be taken for a local step
+    if still is not None:  # the rounding of half-precision parameters must not be taken for a local step
         moved.masked_fill_(still, 0.0)
     numerator.add_(moved)
     x.copy_(torch.div(numerator, weight, out=moved))

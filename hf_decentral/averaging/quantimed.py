@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State
-from hf_decentral.averaging.compressed import allocate_scratch, coded_bytes
-from hf_decentral.averaging.vectors import check_share
+from hf_decentral.averaging.compressed import allocate_scratch, count_message_bytes
+from hf_decentral.averaging.vectors import check_fraction
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.blockwise import Stochastic
 from hf_decentral.errors import out_of_range
@@ -17,7 +17,7 @@ from hf_decentral.transport.wire import Send
 
 
 def quantimed(bits: int, epsilon: float) -> Averaging:
-    """``x_i += epsilon sum_{j != i} w_ij (Q(x_j) - x_i)`` (QuanTimed-DSGD, arXiv 1907.10595).
+    """Return QuanTimed-DSGD (arXiv 1907.10595): ``x_i += epsilon sum_{j != i} w_ij (Q(x_j) - x_i)``.
 
     Args:
         bits: 8 or 4. ``Q`` is unbiased, so the mean of the workers is kept in expectation.
@@ -25,7 +25,7 @@ def quantimed(bits: int, epsilon: float) -> Averaging:
     """
     if bits not in (4, 8):
         raise out_of_range("bits", bits, "8 or 4", "8 is the default")
-    check_share(epsilon=epsilon)
+    check_fraction(epsilon=epsilon)
     codec = Stochastic(bits)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
@@ -45,4 +45,4 @@ def quantimed(bits: int, epsilon: float) -> Averaging:
         state["sent"] = count + 1
         return x.add_(moved, alpha=epsilon)
 
-    return Averaging(exchange, prepare, background=True, message=coded_bytes)
+    return Averaging(exchange, prepare, background=True, message=count_message_bytes)

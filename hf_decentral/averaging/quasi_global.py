@@ -1,4 +1,4 @@
-"""Quasi-global momentum and Adam: moments of what the average did to the parameters, not of gradients."""
+"""Quasi-global momentum and Adam, whose moments follow the averaged update instead of local gradients."""
 
 from __future__ import annotations
 
@@ -7,27 +7,34 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders, sgd_alone
-from hf_decentral.averaging.vectors import check_decay, inverse, norms, remembering, restart
+from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_own_momentum, needs, orders
+from hf_decentral.averaging.vectors import (
+    check_decay,
+    compute_row_norms,
+    invert_rate,
+    make_prepare,
+    reset_state,
+)
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
 _STATE = ("first", "second", "moved")
 _EPS = 1e-8  # Adam's
-_TINY = 1e-30  # makes a direction of no length zero, not NaN
+_TINY = 1e-30  # so that normalizing a zero vector gives zero, not NaN
 
 
 def qg_dsgdm(beta: float) -> Averaging:
-    """``x+ = M (x - lr (beta m + g));  m <- beta m + (1 - beta) (x - x+) / lr`` (Lin et al. 2021, arXiv
-    2102.04761).
+    """Return SGD with quasi-global momentum (Lin et al. 2021, arXiv 2102.04761).
+
+    ``x+ = M (x - lr (beta m + g));  m <- beta m + (1 - beta) (x - x+) / lr``
 
     On the complete graph it is SGD with a momentum of the mean gradient; elsewhere each worker's momentum
-    follows what it and its neighbours did. It steps like SGD with heavy-ball momentum ``beta``, ``1 / (1 -
+    follows its neighbourhood's updates. It steps like SGD with heavy-ball momentum ``beta``, ``1 / (1 -
     beta)`` times the rate, and sends no more than a plain average. Where the rate is 0, a step adds nothing
     to ``m``.
 
     Args:
-        beta: of the momentum, from 0 to below 1.
+        beta: momentum, in [0, 1).
     """
     check_decay(beta=beta)
 
@@ -37,48 +44,49 @@ def qg_dsgdm(beta: float) -> Averaging:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
         m, moved = state["momentum"], state["before"]
-        moved.sub_(averaged).mul_(inverse(state.local.rate))
+        moved.sub_(averaged).mul_(invert_rate(state.local.rate))
         m.mul_(beta).add_(moved, alpha=1 - beta)
         moved.copy_(averaged)
         return averaged
 
     return Averaging(
         exchange,
-        remembering("momentum", before=True),
-        needs(orders("atc"), sgd_alone),
+        make_prepare("momentum", before=True),
+        needs(orders("atc"), check_sgd_own_momentum),
         gradient=gradient,
         informed=True,
         single=True,
         joins=False,
-        restart=restart,
+        restart=reset_state,
         delays=False,
     )
 
 
 def qg_dadam(beta1: float, beta2: float) -> Averaging:
-    """``d = (x - x+) / |x - x+|;  m <- b1 m + (1 - b1) d;  v <- b2 v + (1 - b2) d d`` (Lin et al. 2021, arXiv
-    2102.04761, their QG-DAdam as in the authors' code).
+    """Return QG-DAdam (Lin et al. 2021, arXiv 2102.04761), as in the authors' code.
 
-    A step has the direction ``(b1 m + g) / (sqrt(b2 v + (1 - b2) g g) + eps)``, with Adam's corrections for
-    the first steps. The gradient counts in full: with Adam's ``1 - b1``, moments whose length does not depend
-    on the gradient would outweigh it, and the workers would run past every optimum.
+    ``d = (x - x+) / |x - x+|;  m <- b1 m + (1 - b1) d;  v <- b2 v + (1 - b2) d d``
 
-    The norm is that of all of a worker's parameters. ``x - x+`` is divided by the rate before, which matters
-    where groups of parameters have rates of their own; where the rate is 0, ``d`` is 0.
+    A step has the direction ``(b1 m + g) / (sqrt(b2 v + (1 - b2) g g) + eps)``, with Adam's bias
+    correction. The gradient has weight 1: with Adam's ``1 - b1`` the normalized moments would outweigh it,
+    and the workers would overshoot every optimum.
+
+    The norm is that of all of a worker's parameters. ``x - x+`` is first divided by the rate, which matters
+    if parameter groups have different rates; where the rate is 0, ``d`` is 0.
 
     Args:
-        beta1: of the first moment.
-        beta2: of the second moment.
+        beta1: decay of the first moment.
+        beta2: decay of the second moment.
     """
     check_decay(beta1=beta1, beta2=beta2)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
-        state["moved"].sub_(averaged).mul_(inverse(state.local.rate))
+        state["moved"].sub_(averaged).mul_(invert_rate(state.local.rate))
         return averaged
 
     def measure(g: Tensor, x: Tensor, state: State) -> Tensor:
-        return norms(state["moved"]).square()
+        return compute_row_norms(state["moved"]).square()
 
     def gradient(g: Tensor, x: Tensor, state: State) -> None:
         first, second, moved = (state[name] for name in _STATE)
@@ -96,8 +104,8 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
 
     return Averaging(
         exchange,
-        remembering(*_STATE),
-        needs(orders("atc"), sgd_alone),
+        make_prepare(*_STATE),
+        needs(orders("atc"), check_sgd_own_momentum),
         gradient=gradient,
         measure=measure,
         informed=True,

@@ -1,9 +1,10 @@
-"""Parameters that are averaged in another way than the rest, chosen by their names.
+"""Per-parameter averaging rules, which select parameters by name.
 
-In ``"int8; *.wte.*: every(8); *.experts.*: own"`` weights travel in 8 bits, those of the embeddings only in
-every eighth step, and each worker keeps its experts to itself. Where several patterns fit, the last counts.
-Parameters of one's own begin as each worker made them, and ``averaged()`` leaves them alone: a consensus has
-those of the worker that saves it. So do parameters and buffers that a model tells DDP to ignore.
+With ``"int8; *.wte.*: every(8); *.experts.*: own"``, weights are sent in 8 bits, the embeddings only in every
+eighth step, and the experts never. If several patterns match, the last one wins. Worker-local (``own``)
+parameters keep each worker's initialization, and ``averaged()`` leaves them alone, so a saved consensus model
+has those of the worker that saves it. The same holds for parameters and buffers that a model tells DDP to
+ignore.
 """
 
 from __future__ import annotations
@@ -20,26 +21,26 @@ from hf_decentral.errors import SettingsError
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-_RULE = "_hf_decentral_rule"  # an attribute, so that whoever meets the parameter knows
+_RULE = "_hf_decentral_rule"  # an attribute of the parameter, so that no lookup table is needed
 _IGNORED = "_hf_decentral_ignored"
-_WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # of torch, in the names of parameters
+_WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # torch's wrappers, in parameter names
 
 
 class Rule(NamedTuple):
-    """How the parameters of some names are averaged."""
+    """How the parameters that match a name pattern are averaged."""
 
     names: str  # a shell-style pattern
     averaging: str  # the name of a method
-    steps: int  # one round in so many steps; 0: never
+    steps: int  # steps per round; 0 means never
 
     @property
     def mark(self) -> tuple[str, bool]:
-        """Whom it chooses, and whether they are averaged: what the parameters know of it."""
+        """The pattern and whether it is averaged: the part of the rule that is recorded on parameters."""
         return self.names, self.steps > 0
 
 
 def parse_rules(averaging: str) -> tuple[str, tuple[Rule, ...]]:
-    """The method of most parameters, and the rules for the others.
+    """Split an ``averaging`` string into the default method and the per-parameter rules.
 
     Raises:
         SettingsError: a rule cannot be read.
@@ -49,24 +50,24 @@ def parse_rules(averaging: str) -> tuple[str, tuple[Rule, ...]]:
     if ":" in method:
         raise SettingsError(
             f"averaging={averaging!r} was given, which begins with a rule",
-            "expected the method of most parameters first, and rules behind it, each after a semicolon",
+            "expected the default method first, and then the rules, each after a semicolon",
             "write it like 'plain; *.experts.*: own'",
         )
-    return method, tuple(_read(rule, method) for rule in rest if rule)
+    return method, tuple(_parse_rule(rule, method) for rule in rest if rule)
 
 
-def _read(text: str, method: str) -> Rule:
+def _parse_rule(text: str, method: str) -> Rule:
     names, _, how = (part.strip() for part in text.partition(":"))
     how = how.lower()
-    seldom = re.fullmatch(r"every\(\s*(\d+)\s*(?:,\s*(.+))?\)", how)
-    if not names or not how or (seldom and int(seldom[1]) < 1):
+    periodic = re.fullmatch(r"every\(\s*(\d+)\s*(?:,\s*(.+))?\)", how)
+    if not names or not how or (periodic and int(periodic[1]) < 1):
         raise SettingsError(
             f"the rule {text!r} was given in averaging",
             "expected a pattern of names, a colon, and 'own', an averaging method or 'every(steps, method)'",
             "write it like 'plain; *.experts.*: own; *.wte.*: every(8, int8)'",
         )
-    if seldom:
-        return Rule(names, seldom[2] or method, int(seldom[1]))
+    if periodic:
+        return Rule(names, periodic[2] or method, int(periodic[1]))
     return Rule(names, method, 0) if how == "own" else Rule(names, how, 1)
 
 
@@ -76,65 +77,69 @@ def apply_rules(
     rules: Sequence[Rule],
     others: AbstractSet[int] = frozenset(),
 ) -> None:
-    """Let the parameters and buffers of a model know which rule is theirs.
+    """Tag each parameter and buffer of a model with the number of its rule.
 
     Args:
-        model: has their names.
+        model: provides their names.
         trained: the parameters of an optimizer.
-        rules: in the order in which they were written, in the place of those of before.
-        others: the parameters of optimizers that go on beside this one, by ``id``: they keep their rules.
+        rules: in written order; they replace any earlier rules.
+        others: the ``id`` of each parameter of other active optimizers; those keep their rules.
     """
     if model is not None:
         mark_ignored(model)
-    named = _named(model)
+    named = _list_named_tensors(model)
     free = [tensor for _, tensor in named if id(tensor) not in others]
-    alone = len(free) == len(named)  # else what nobody trains may have the rules of another optimizer
+    alone = len(free) == len(named)  # else untrained tensors may carry another optimizer's rules
     for tensor in (*trained, *(free if alone else ())):
         vars(tensor).pop(_RULE, None)
-    tied: dict[object, list[Tensor]] = {}  # what shares its memory has one rule
+    tied: dict[object, list[Tensor]] = {}  # tensors that share memory get the same rule
     for tensor in (*trained, *free) if rules else ():
-        tied.setdefault(_place(tensor), []).append(tensor)
+        tied.setdefault(_get_storage_key(tensor), []).append(tensor)
     for number, rule in enumerate(rules, 1):
-        chosen = (tied.get(_place(tensor), ()) for name, tensor in named if fnmatchcase(name, rule.names))
+        chosen = (
+            tied.get(_get_storage_key(tensor), ()) for name, tensor in named if fnmatchcase(name, rule.names)
+        )
         for tensor in chain(*chosen):
             setattr(tensor, _RULE, number if rule.steps else -number)
 
 
 def mark_ignored(model: nn.Module) -> None:
-    """Leave to each worker the tensors that a model names in ``_ddp_params_and_buffers_to_ignore``."""
-    from torch import nn  # here: to read a rule needs none
+    """Mark the tensors that a model lists in ``_ddp_params_and_buffers_to_ignore`` as worker-local."""
+    from torch import nn  # imported late: parsing rules must not load torch
 
     model = getattr(model, "_orig_mod", model)  # of torch.compile
     if isinstance(model, nn.parallel.DistributedDataParallel):
         model = model.module
     if names := getattr(model, "_ddp_params_and_buffers_to_ignore", None):
         ignored = {_WRAPPERS.sub("", name) for name in names}
-        for name, tensor in _named(model):
+        for name, tensor in _list_named_tensors(model):
             if name in ignored:
                 setattr(tensor, _IGNORED, True)
-    elif isinstance(model, nn.ModuleList):  # several models; DDP does not ask the layers of one either
+    elif isinstance(model, nn.ModuleList):  # several models; like DDP, ignore the lists of their submodules
         for each in model:
             mark_ignored(each)
 
 
 def find_unused_rules(model: nn.Module | None, rules: Sequence[Rule]) -> list[Rule]:
-    """The rules for names that no parameter or buffer of a model has."""
-    names = [name for name, _ in _named(model)]
+    """Return the rules that match no parameter or buffer of the model."""
+    names = [name for name, _ in _list_named_tensors(model)]
     return [rule for rule in rules if not any(fnmatchcase(name, rule.names) for name in names)]
 
 
 def select_rules(averaging: str, model: nn.Module, others: Iterable[nn.Module]) -> str:
-    """The same without the rules for names that only others have of several models, as of a GAN."""
+    """Return ``averaging`` without the rules that match only the ``others``, as in a GAN's two models."""
     method, rules = parse_rules(averaging)
     texts = [text for text in map(str.strip, averaging.split(";")[1:]) if text]
     elsewhere = {rule for other in others for rule in set(rules).difference(find_unused_rules(other, rules))}
-    away = elsewhere.intersection(find_unused_rules(model, rules))
-    return "; ".join((method, *(text for text, rule in zip(texts, rules, strict=True) if rule not in away)))
+    dropped = elsewhere.intersection(find_unused_rules(model, rules))
+    return "; ".join(
+        (method, *(text for text, rule in zip(texts, rules, strict=True) if rule not in dropped))
+    )
 
 
-def _named(model: nn.Module | None) -> list[tuple[str, Tensor]]:
-    """Parameters and buffers under all their names, as the user's model has them."""
-    from torch import nn  # here: to read a rule needs none
+def _list_named_tensors(model: nn.Module | None) -> list[tuple[str, Tensor]]:
+    """Return the parameters and buffers under all their names, without torch's wrapper prefixes."""
+    from torch import nn  # imported late: parsing rules must not load torch
 
     if model is None:
         return []
@@ -145,9 +150,9 @@ def _named(model: nn.Module | None) -> list[tuple[str, Tensor]]:
     return [(_WRAPPERS.sub("", name), tensor) for name, tensor in named]
 
 
-def _place(tensor: Tensor) -> object:
-    """Where a tensor lies, if that can be said; what is tied may be several objects."""
-    import torch  # here: to read a rule needs none
+def _get_storage_key(tensor: Tensor) -> object:
+    """Return a key that tied tensors share: address and shape if available, else the tensor's ``id``."""
+    import torch  # imported late: parsing rules must not load torch
 
     plain = type(tensor.data) is torch.Tensor and tensor.layout == torch.strided
     pointer = tensor.data_ptr() if plain else 0
@@ -155,10 +160,10 @@ def _place(tensor: Tensor) -> object:
 
 
 def get_rule(tensor: Tensor) -> int:
-    """The number of the rule of a parameter, from 1 on; 0: it is averaged as most are."""
+    """Return the number of a parameter's rule, from 1; 0 means the default averaging."""
     return abs(int(getattr(tensor, _RULE, 0)))
 
 
 def is_worker_local(tensor: Tensor) -> bool:
-    """Whether a worker keeps this parameter to itself."""
+    """Return whether a tensor stays on its worker and is never averaged."""
     return bool(getattr(tensor, _RULE, 0) < 0 or getattr(tensor, _IGNORED, False))

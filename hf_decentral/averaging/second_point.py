@@ -1,4 +1,4 @@
-"""Methods with two sequences: the model holds the one at which gradients are taken, the state the other.
+"""Methods with two iterates: the model holds the one at which gradients are taken, the state the other.
 
 ``u`` is the update of the local optimizer, ``-lr g`` for SGD.
 """
@@ -11,8 +11,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders, sgd_alone
-from hf_decentral.averaging.vectors import check_decay, remembering, restart, space
+from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_own_momentum, needs, orders
+from hf_decentral.averaging.vectors import check_decay, get_scratch, make_prepare, reset_state
 from hf_decentral.codecs.base import finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -21,29 +21,29 @@ from hf_decentral.transport.wire import Send
 _EPS = 1e-8
 
 
-def _record(g: Tensor, x: Tensor, state: State) -> None:
-    """Keep the parameters from which the local step starts."""
-    space(state, "start", x).copy_(x)
+def _save_start(g: Tensor, x: Tensor, state: State) -> None:
+    """Save the parameters from which the local step starts."""
+    get_scratch(state, "start", x).copy_(x)
 
 
-def _update(x: Tensor, state: State) -> Tensor:
+def _compute_update(x: Tensor, state: State) -> Tensor:
     """Return ``u``; zero where no step was taken, and for the infinities of a mask."""
-    return finite_(torch.sub(x, state.scratch.get("start", x), out=space(state, "update", x)))
+    return finite_(torch.sub(x, state.scratch.get("start", x), out=get_scratch(state, "update", x)))
 
 
-_method = partial(
+_make_method = partial(
     Averaging,
     check=needs(orders("atc")),
-    gradient=_record,
+    gradient=_save_start,
     single=True,
     delays=False,
     joins=False,
-    restart=restart,
+    restart=reset_state,
 )
 
 
 def anytime(power: float) -> Averaging:
-    """Decentralized anytime SGD (arXiv 2506.00961): gradients are taken at a running mean of the iterates.
+    """Return decentralized anytime SGD (arXiv 2506.00961): gradients at a running mean of the iterates.
 
     ``w += a_t u;  x += (w - x) a_t / (a_1 + ... + a_t)``, then both are averaged. The state is ``w - x``.
 
@@ -57,7 +57,7 @@ def anytime(power: float) -> Averaging:
         steps = state.get("steps", 0) + 1
         weight = float(steps) ** power
         total = state.get("total", 0.0) + weight
-        sent, update = space(state, "sent", x, 2), _update(x, state)
+        sent, update = get_scratch(state, "sent", x, 2), _compute_update(x, state)
         query, lead = sent.tensor_split(2, 1)
         torch.mul(update, weight, out=lead).add_(state["lead"])
         torch.mul(lead, weight / total, out=query).sub_(update).add_(x)
@@ -68,34 +68,41 @@ def anytime(power: float) -> Averaging:
         state.update(steps=steps, total=total)
         return x.copy_(query)
 
-    return _method(exchange, remembering("lead"))
+    return _make_method(exchange, make_prepare("lead"))
 
 
 def optimistic() -> Averaging:
-    """Optimistic steps for min-max games (DPOSG, arXiv 1910.12999): ``y <- M (y + u);  x <- y + u``."""
+    """Return DPOSG (arXiv 1910.12999), optimistic steps for min-max games.
+
+    ``y <- M (y + u);  x <- y + u``
+    """
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        sent = torch.sub(x, state["lead"], out=space(state, "sent", x))
+        sent = torch.sub(x, state["lead"], out=get_scratch(state, "sent", x))
         averaged: Tensor = yield Send(round, sent, into=sent)
-        return x.copy_(averaged.add_(state["lead"].copy_(_update(x, state))))
+        return x.copy_(averaged.add_(state["lead"].copy_(_compute_update(x, state))))
 
-    return _method(exchange, remembering("lead"))
+    return _make_method(exchange, make_prepare("lead"))
 
 
 def dadam3(beta1: float, beta2: float, beta3: float) -> Averaging:
-    """:func:`optimistic` along ``m / sqrt(s)``, with ``s <- beta3 s + (1 - beta3) max(s, v)`` (DADAM3, arXiv
-    2106.06075). Adam's moments ``m`` and ``v`` have no bias correction and are never sent.
+    """Return DADAM3 (arXiv 2106.06075): :func:`optimistic` steps along ``m / sqrt(s)``.
+
+    ``s <- beta3 s + (1 - beta3) max(s, v)``. Adam's moments ``m`` and ``v`` have no bias correction and are
+    never sent.
     """
     check_decay(beta1=beta1, beta2=beta2, beta3=beta3)
 
     def gradient(g: Tensor, x: Tensor, state: State) -> None:
-        _record(g, x, state)
+        _save_start(g, x, state)
         first, second, largest = state["first"], state["second"], state["largest"]
         first.mul_(beta1).add_(g, alpha=1 - beta1)
         second.mul_(beta2).addcmul_(g, g, value=1 - beta2)
-        scratch = space(state, "update", x)
+        scratch = get_scratch(state, "update", x)
         largest.lerp_(torch.maximum(largest, second, out=scratch), 1 - beta3)
         torch.div(first, torch.sqrt(largest, out=scratch).add_(_EPS), out=g)
 
-    prepare = remembering("lead", "first", "second", "largest")
-    return replace(optimistic(), prepare=prepare, gradient=gradient, check=needs(orders("atc"), sgd_alone))
+    prepare = make_prepare("lead", "first", "second", "largest")
+    return replace(
+        optimistic(), prepare=prepare, gradient=gradient, check=needs(orders("atc"), check_sgd_own_momentum)
+    )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders, plain_sgd
-from hf_decentral.averaging.vectors import remembering, restart, space
+from hf_decentral.averaging.base import Averaging, Exchange, State, check_plain_sgd, needs, orders
+from hf_decentral.averaging.vectors import get_scratch, make_prepare, reset_state
 from hf_decentral.codecs.base import finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -14,7 +14,7 @@ from hf_decentral.transport.wire import Send
 
 
 def ssd_sgd(b: float) -> Averaging:
-    """SSD-SGD (arXiv 2012.05396): ``x += lr b (x - p)`` before each step; ``p`` is the last mean.
+    """Return SSD-SGD (arXiv 2012.05396): ``x += lr b (x - p)`` before each step; ``p`` is the last mean.
 
     The extrapolation is subtracted from what is sent, so the average moves by true gradients only, as the
     paper's server does.
@@ -29,20 +29,20 @@ def ssd_sgd(b: float) -> Averaging:
         sent = x if round.idle else (x - state["drift"]).to(x.dtype)
         averaged: Tensor = yield Send(round, sent, into=sent)
         if not round.idle:
-            restart(averaged, state)
+            reset_state(averaged, state)
             return averaged
         # Not through the gradient: the optimizer may skip or negate that, and the drift must be what moved.
-        moved = finite_(torch.sub(x, state["before"], out=space(state, "moved", x)))
+        moved = finite_(torch.sub(x, state["before"], out=get_scratch(state, "moved", x)))
         ahead = moved.mul_(b * state.local.rate).add_(x).to(x.dtype)
         state["drift"].add_(finite_(ahead - x))
         return ahead
 
     return Averaging(
         exchange,
-        remembering("drift", before=True),
-        needs(orders("awc"), plain_sgd),
+        make_prepare("drift", before=True),
+        needs(orders("awc"), check_plain_sgd),
         informed=True,
         delays=False,
         joins=False,
-        restart=restart,
+        restart=reset_state,
     )

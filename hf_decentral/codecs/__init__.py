@@ -1,6 +1,6 @@
-"""Fewer bytes on the wire: one codec a file, one row a name.
+"""Codecs, which compress the vectors that gossip sends. Each has a file and a row in the table.
 
-Who sends, and what becomes of the loss, is not known here.
+A codec knows nothing of workers or of error feedback.
 """
 
 from __future__ import annotations
@@ -14,35 +14,35 @@ from hf_decentral.names import Table
 
 @dataclass(frozen=True)
 class Row(AnyRow):
-    """One row of the table."""
+    """One codec in the table, with the consensus step size that suits it."""
 
-    # `gamma(*numbers)` is how far a round may go where the loss is remembered; the less a codec sends, the
-    # smaller. Measured on MNIST with 16 workers on a ring, whose shards are skewed.
-    gamma: Callable[..., float] = lambda *numbers: 1.0
+    # `gamma(*arguments)` is the default consensus step size under error feedback; the less a codec sends, the
+    # smaller. Tuned on MNIST with 16 workers on a ring and skewed data shards.
+    gamma: Callable[..., float] = lambda *arguments: 1.0
 
 
 TABLE = Table(
     "codec",
     {
-        "bf16": Row(".codecs.half.bf16", "two bytes a number, the range of float32"),
-        "fp16": Row(".codecs.half.fp16", "two bytes a number, three more bits"),
-        "int4": Row(".codecs.blockwise.int4", "4 bits a number, one scale for 128"),
-        "int8": Row(".codecs.blockwise.int8", "8 bits a number, one scale for 128"),
+        "bf16": Row(".codecs.half.bf16", "two bytes per element, the range of float32"),
+        "fp16": Row(".codecs.half.fp16", "two bytes per element, three more bits of precision"),
+        "int4": Row(".codecs.blockwise.int4", "4 bits per element, one scale per 128"),
+        "int8": Row(".codecs.blockwise.int8", "8 bits per element, one scale per 128"),
         "low_rank": Row(
             ".codecs.low_rank.LowRank",
-            "matrices as products of thin ones: low_rank(rank)",
+            "low-rank factors of each matrix: low_rank(rank)",
             (4,),
             lambda rank: min(1.0, 0.05 * rank),
         ),
         "random_k": Row(
             ".codecs.sparse.RandomK",
-            "a random run of the numbers: random_k(fraction)",
+            "a random slice of the elements: random_k(fraction)",
             (0.1,),
             lambda fraction: max(0.1, fraction),
         ),
         "top_k": Row(
             ".codecs.sparse.TopK",
-            "the largest numbers: top_k(fraction)",
+            "the largest elements: top_k(fraction)",
             (0.05,),
             lambda fraction: min(1.0, max(0.1, 1.6 * fraction)),
         ),

@@ -1,4 +1,4 @@
-"""The largest numbers of each 64 x 64 block, in two bits each, with Elias-Fano coded indices."""
+"""Top-k of each 64 x 64 block, with two bits per value and Elias-Fano encoded indices."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from hf_decentral.codecs.base import Codec, Span, align_bytes
-from hf_decentral.codecs.sparse import sent_count
+from hf_decentral.codecs.sparse import count_selected
 
 SIDE = 64
 BLOCK = SIDE * SIDE
@@ -33,7 +33,7 @@ class BlockTopK(Codec):
     """SparseLoCo's compressor. No block spans two parameters, so buckets do not change the result.
 
     Args:
-        density: share of each block that is sent, rounded up to a whole count.
+        density: fraction of each block that is sent, rounded up to a whole count.
         layout: the parameters of the bucket.
     """
 
@@ -44,12 +44,12 @@ class BlockTopK(Codec):
         self._density = density
         regions: dict[tuple[int, int], list[_Region]] = {}
         for span in layout:
-            for shape, region in _regions(*span):
+            for shape, region in _cover_with_blocks(*span):
                 regions.setdefault(shape, []).append(region)
-        self._batches = [_Batch(shape, alike, density) for shape, alike in regions.items()]
+        self._batches = [_BlockBatch(shape, alike, density) for shape, alike in regions.items()]
 
     def fit(self, layout: Sequence[Span]) -> Codec:
-        """See :meth:`Codec.fit`."""
+        """Return a codec whose blocks cover the parameters of this layout."""
         return BlockTopK(self._density, layout)
 
     def size(self, numel: int) -> int:
@@ -57,37 +57,37 @@ class BlockTopK(Codec):
         return align_bytes(sum(batch.nbytes for batch in self._batches))
 
     def contraction(self, numel: int) -> float:
-        """Return the worst case, in which one number holds nearly all of a block's norm."""
+        """Return the worst case, in which one element holds nearly all of a block's norm."""
         return 1 / BLOCK
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """See :meth:`Codec.encode`."""
-        for batch, part in self._parts(code):
+        """Write the scales, indices and 2-bit values of each block's largest elements."""
+        for batch, part in self._split_message(code):
             part.copy_(batch.encode(x))
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """See :meth:`Codec.add_`."""
-        for batch, part in self._parts(code):
+        """Add ``weight`` times the decoded sparse values to ``out``."""
+        for batch, part in self._split_message(code):
             indices, values = batch.decode(part)
             out.index_add_(0, indices, values.to(out.dtype).mul_(weight))
         return out
 
-    def _parts(self, code: Tensor) -> Iterator[tuple[_Batch, Tensor]]:
+    def _split_message(self, code: Tensor) -> Iterator[tuple[_BlockBatch, Tensor]]:
         sizes = [batch.nbytes for batch in self._batches]
         return zip(self._batches, code[: sum(sizes)].split_with_sizes(sizes), strict=True)
 
 
-class _Batch:
-    """All blocks of one shape.
+class _BlockBatch:
+    """All blocks of one shape, which are encoded together.
 
-    A block's indices are sorted. Their low bits travel as they are; the high part ``h`` of the ``i``-th sets
+    A block's indices are sorted. Their low bits are sent directly; the high part ``h`` of the ``i``-th sets
     bit ``h + i`` of a bitmap. For 128 of 4,096 that takes 7 bits an index instead of 12, at a fixed size.
     """
 
     def __init__(self, shape: tuple[int, int], regions: Sequence[_Region], density: float) -> None:
         self._height, self._width = shape
         self._regions = regions
-        self._count = sent_count(density, prod(shape))
+        self._count = count_selected(density, prod(shape))
         self._low_bits = (prod(shape) // self._count).bit_length() - 1
         self._field_bits = self._low_bits + _VALUE_BITS
         self._bitmap_bits = self._count + ((prod(shape) - 1) >> self._low_bits)
@@ -105,7 +105,7 @@ class _Batch:
 
     def encode(self, x: Tensor) -> Tensor:
         """Return the message for these blocks of a bucket ``[P]``."""
-        blocks = torch.cat([self._cut(x, region) for region in self._regions])
+        blocks = torch.cat([self._extract_blocks(x, region) for region in self._regions])
         indices = blocks.abs().topk(self._count, sorted=False).indices.sort().values
         scales, levels = _quantize(blocks.gather(1, indices))
         bitmap = x.new_zeros((self._blocks, self._bitmap_bits), dtype=torch.uint8)
@@ -129,24 +129,24 @@ class _Batch:
         scales = scales.view(torch.bfloat16).view(-1, 2)
         return indices.flatten(), torch.cat([scales, -scales], 1).gather(1, fields & 3).flatten()
 
-    def _cut(self, x: Tensor, region: _Region) -> Tensor:
+    def _extract_blocks(self, x: Tensor, region: _Region) -> Tensor:
         shape = region.down, region.across, self._height, self._width
         strides = self._height * region.stride, self._width, region.stride, 1
         return x[region.offset :].as_strided(shape, strides).reshape(-1, self._height * self._width)
 
 
-def _regions(offset: int, shape: tuple[int, ...]) -> Iterator[tuple[tuple[int, int], _Region]]:
+def _cover_with_blocks(offset: int, shape: tuple[int, ...]) -> Iterator[tuple[tuple[int, int], _Region]]:
     """Cover a parameter with blocks: longer ones for vectors and thin matrices, smaller ones at the edges."""
     rows, columns = prod(shape[:1]), prod(shape[1:])
     if not rows * columns:
         return
-    vertical = _runs(rows, BLOCK // min(columns, SIDE))
-    horizontal = _runs(columns, BLOCK // min(rows, SIDE))
+    vertical = _split_length(rows, BLOCK // min(columns, SIDE))
+    horizontal = _split_length(columns, BLOCK // min(rows, SIDE))
     for (top, height, down), (left, width, across) in product(vertical, horizontal):
         yield (height, width), _Region(offset + top * columns + left, columns, down, across)
 
 
-def _runs(length: int, step: int) -> Iterator[tuple[int, int, int]]:
+def _split_length(length: int, step: int) -> Iterator[tuple[int, int, int]]:
     """Yield start, size and count of the whole steps in a length, and of the remainder."""
     whole, rest = divmod(length, step)
     if whole:
@@ -165,9 +165,9 @@ def _quantize(values: Tensor) -> tuple[Tensor, Tensor]:
     return scales.bfloat16(), 2 * (values < 0) + large
 
 
-def _to_bits(numbers: Tensor, width: int) -> Tensor:
-    shifts = torch.arange(width, dtype=numbers.dtype, device=numbers.device)
-    return (numbers[..., None] >> shifts & 1).to(torch.uint8)
+def _to_bits(values: Tensor, width: int) -> Tensor:
+    shifts = torch.arange(width, dtype=values.dtype, device=values.device)
+    return (values[..., None] >> shifts & 1).to(torch.uint8)
 
 
 def _from_bits(bits: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""Whole numbers of eight or four bits, with one scale for each block."""
+"""Blockwise quantization to 8-bit or 4-bit integers, with one scale per block."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from torch import Tensor
 
 from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, split_for_cache
 
-BLOCK = 128  # numbers that share a scale: a quarter of a bit each
-_SMALLEST = 1e-37  # a block of zeros must not divide by zero
+BLOCK = 128  # elements that share a scale: a quarter of a bit each
+_MIN_SCALE = 1e-37  # a block of zeros must not divide by zero
 
 
 class Blockwise(Codec):
-    """Rounds to the nearest of ``2^bits - 1`` even steps between plus and minus the block's largest modulus.
+    """Absmax quantization: rounds to the nearest of ``2^bits - 1`` evenly spaced levels per block.
 
-    Blocks as in Dettmers et al. 2022 (arXiv 2110.02861), with even steps.
+    The blocks are those of Dettmers et al. 2022 (arXiv 2110.02861), but the levels are uniform.
     """
 
     def __init__(self, bits: int) -> None:
@@ -26,38 +26,38 @@ class Blockwise(Codec):
         self._top: int = 2 ** (bits - 1) - 1
 
     def size(self, numel: int) -> int:
-        """See :meth:`Codec.size`."""
+        """Return the bytes of the blocks' scales and integers."""
         blocks = -(-numel // BLOCK)
         return align_bytes(blocks * (4 + BLOCK * self._bits // 8))
 
     def contraction(self, numel: int) -> float:
-        """Each number of a block is off by at most half a step, and the largest by nothing."""
+        """Return the worst case: each element of a block but the largest is off by half a step."""
         return 1.0 - max(0, min(numel, BLOCK) - 1) / (4.0 * self._top**2)
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """See :meth:`Codec.encode`."""
-        for _ in self._encoded(x, code, tick):
+        """Quantize ``x`` into ``code``."""
+        for _ in self._encode_chunks(x, code, tick):
             pass
 
     def lose_(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """See :meth:`Codec.lose_`."""
-        for span, blocks, scales in self._encoded(x, code, tick):
+        """Quantize ``x`` into ``code``, and leave the rounding error in ``x``."""
+        for span, blocks, scales in self._encode_chunks(x, code, tick):
             x[span].sub_(blocks.mul_(scales).view(-1)[: span.stop - span.start])
 
-    def _encoded(self, x: Tensor, code: Tensor, tick: int) -> Iterator[tuple[slice, Tensor, Tensor]]:
-        """Encode; of each chunk this gives the place, the rounded numbers ``[blocks, BLOCK]`` and scales."""
+    def _encode_chunks(self, x: Tensor, code: Tensor, tick: int) -> Iterator[tuple[slice, Tensor, Tensor]]:
+        """Encode chunk by chunk, and yield each one's slice, integers ``[blocks, BLOCK]`` and scales."""
         for span in split_for_cache(x):
-            scales, words = self._parts(code, x.numel(), span)
-            room = self._room("x", scales.numel() * BLOCK, x, torch.float32)
-            room[: span.stop - span.start].copy_(x[span])
-            room[span.stop - span.start :].zero_()
-            blocks = self._cleaned(room).view(-1, BLOCK)
-            size = self._room("modulus", blocks.numel(), x, torch.float32).view_as(blocks)
-            torch.amax(torch.abs(blocks, out=size), 1, out=scales)
-            scales.div_(self._top).clamp_(min=_SMALLEST)
+            scales, words = self._split_message(code, x.numel(), span)
+            buffer = self._get_scratch("x", scales.numel() * BLOCK, x, torch.float32)
+            buffer[: span.stop - span.start].copy_(x[span])
+            buffer[span.stop - span.start :].zero_()
+            blocks = self._zero_non_finite(buffer).view(-1, BLOCK)
+            magnitudes = self._get_scratch("magnitudes", blocks.numel(), x, torch.float32).view_as(blocks)
+            torch.amax(torch.abs(blocks, out=magnitudes), 1, out=scales)
+            scales.div_(self._top).clamp_(min=_MIN_SCALE)
             self._round(blocks.div_(scales.unsqueeze(1)), tick)
-            # As signed numbers: torch is several times slower in making unsigned ones.
-            digits = self._room("digits", blocks.numel(), x, torch.int8).view_as(blocks).copy_(blocks)
+            # Signed, since torch converts to unsigned integers several times more slowly.
+            digits = self._get_scratch("digits", blocks.numel(), x, torch.int8).view_as(blocks).copy_(blocks)
             if self._bits == 8:
                 words.view(torch.int8).copy_(digits)
             else:
@@ -69,14 +69,14 @@ class Blockwise(Codec):
         blocks.round_()
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """See :meth:`Codec.add_`."""
+        """Add ``weight`` times the dequantized message to ``out``."""
         for span in split_for_cache(out):
-            scales, words = self._parts(code, out.numel(), span)
-            blocks = self._room("out", len(scales) * BLOCK, out, out.dtype).view(-1, BLOCK)
+            scales, words = self._split_message(code, out.numel(), span)
+            blocks = self._get_scratch("out", len(scales) * BLOCK, out, out.dtype).view(-1, BLOCK)
             if self._bits == 8:
                 blocks.copy_(words.view(torch.int8))
             else:
-                digits = self._room("digits", words.numel(), out, torch.uint8).view_as(words)
+                digits = self._get_scratch("digits", words.numel(), out, torch.uint8).view_as(words)
                 blocks[:, : BLOCK // 2].copy_(torch.bitwise_and(words, 15, out=digits))
                 blocks[:, BLOCK // 2 :].copy_(torch.bitwise_right_shift(words, 4, out=digits))
                 blocks.sub_(8)
@@ -84,12 +84,15 @@ class Blockwise(Codec):
             add_unfused_(out[span], blocks.view(-1)[: span.stop - span.start], weight)
         return out
 
-    def _parts(self, code: Tensor, numel: int, span: slice) -> tuple[Tensor, Tensor]:
-        """The scales ``[blocks]`` and the digits ``[blocks, bytes]`` of a chunk; all scales come first."""
+    def _split_message(self, code: Tensor, numel: int, span: slice) -> tuple[Tensor, Tensor]:
+        """Return views of a chunk's scales ``[blocks]`` and integers ``[blocks, bytes]``.
+
+        In the message, all scales come first.
+        """
         blocks = -(-numel // BLOCK)
         first, last = span.start // BLOCK, -(-span.stop // BLOCK)
-        wide = BLOCK * self._bits // 8
-        words = code[4 * blocks : (4 + wide) * blocks].view(blocks, wide)
+        block_bytes = BLOCK * self._bits // 8
+        words = code[4 * blocks : (4 + block_bytes) * blocks].view(blocks, block_bytes)
         return code[: 4 * blocks].view(torch.float32)[first:last], words[first:last]
 
 
@@ -99,7 +102,7 @@ class Stochastic(Blockwise):
     spreads = True
 
     def _round(self, blocks: Tensor, tick: int) -> None:
-        noise = self._room("modulus", blocks.numel(), blocks, torch.float32).view_as(blocks)
+        noise = self._get_scratch("magnitudes", blocks.numel(), blocks, torch.float32).view_as(blocks)
         noise.uniform_(generator=torch.Generator(blocks.device).manual_seed(tick))
         blocks.add_(noise).floor_().clamp_(-self._top, self._top)
 

@@ -1,4 +1,4 @@
-"""Half precision on the wire, single precision in the weights."""
+"""Codecs that send half precision, while the weights keep their own dtype."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, split_for
 
 
 class Half(Codec):
-    """Two bytes a number.
+    """Casts each element to a 16-bit float.
 
     Args:
-        dtype: ``torch.bfloat16`` or ``torch.float16``. What float16 cannot hold becomes its largest number.
+        dtype: ``torch.bfloat16`` or ``torch.float16``. Values beyond the dtype's range are clamped.
     """
 
     def __init__(self, dtype: torch.dtype) -> None:
@@ -23,26 +23,26 @@ class Half(Codec):
         self._largest = torch.finfo(dtype).max
 
     def size(self, numel: int) -> int:
-        """See :meth:`Codec.size`."""
+        """Return two bytes per element, aligned."""
         return align_bytes(2 * numel)
 
     def contraction(self, numel: int) -> float:
-        """Rounding to nearest, relative to each number (as long as it is in the range of the dtype)."""
+        """Return the bound of rounding to nearest, which holds within the dtype's range."""
         return 1.0 - (torch.finfo(self._dtype).eps / 2) ** 2
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """See :meth:`Codec.encode`."""
+        """Clamp ``x`` and cast it into ``code``."""
         half = code[: 2 * x.numel()].view(self._dtype)
         for span in split_for_cache(x):
-            room = self._room("x", span.stop - span.start, x, x.dtype).copy_(x[span])
-            half[span].copy_(self._cleaned(room).clamp_(-self._largest, self._largest))
+            buffer = self._get_scratch("x", span.stop - span.start, x, x.dtype).copy_(x[span])
+            half[span].copy_(self._zero_non_finite(buffer).clamp_(-self._largest, self._largest))
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """See :meth:`Codec.add_`."""
+        """Add ``weight`` times the message's values to ``out``."""
         half = code[: 2 * out.numel()].view(self._dtype)
         for span in split_for_cache(out):
-            room = self._room("out", span.stop - span.start, out, out.dtype)
-            add_unfused_(out[span], room.copy_(half[span]), weight)
+            buffer = self._get_scratch("out", span.stop - span.start, out, out.dtype)
+            add_unfused_(out[span], buffer.copy_(half[span]), weight)
         return out
 
 

@@ -1,6 +1,6 @@
 """Gradient tiles in one or two bits: a low-rank part in 8-bit factors, and the remainder rounded coarsely.
 
-Error feedback delays what signs leave out, and optimizers bear that badly in a gradient's few leading
+Error feedback delays what signs leave out, and that hurts optimizers most in a gradient's few leading
 directions. So the sender finds those by a randomized power iteration (Halko et al. 2011, arXiv 0909.4061) and
 sends both factors. A message decodes by itself: there is no shared basis that could drift.
 
@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 from torch import Tensor
 
-_STEP = {1: 2.0, 2: 1.25}  # between levels, over the mean modulus: least squares for a normal distribution
+_STEP = {1: 2.0, 2: 1.25}  # between levels, over the mean magnitude: least squares for a normal distribution
 _LARGEST_FACTOR = 127
 _MANTISSA, _EXPONENT = 23, 0x7F800000  # of a float32
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
@@ -28,7 +28,7 @@ class LowBitQuantizer:
     """Encodes tiles of one shape as messages, one row of bytes for each tile.
 
     A message holds, for each row and column, a bf16 scale, an exponent and ``rank`` integers; then the packed
-    levels. A number that is not finite makes its tile's scales so, and reaches every worker.
+    levels. An element that is not finite makes its tile's scales so, and reaches every worker.
     """
 
     def __init__(self, bits: int, rank: int, height: int, width: int, device: torch.device) -> None:
@@ -49,9 +49,9 @@ class LowBitQuantizer:
             norms: ``[N, 1, 1]``, of each tile's last gradient that was not zero; updated.
         """
         with _without_autocast(tiles):
-            used = _feed_back(tiles, residual, norms)
+            used = _apply_error_feedback(tiles, residual, norms)
             exponents, factors = self._factorize(residual, used, scratch=tiles)
-            residual.baddbmm_(*self._scaled(exponents, factors), alpha=-1)
+            residual.baddbmm_(*self._scale_factors(exponents, factors), alpha=-1)
             scales, words = self._round(residual, used, scratch=tiles)
         parts = scales, exponents, factors, words
         return torch.cat([part.view(torch.uint8).view(len(tiles), -1) for part in parts], 1)
@@ -62,8 +62,8 @@ class LowBitQuantizer:
         _, exponents, factors, words = message.tensor_split([k * lines for k in (2, 3, 3 + self._rank)], 1)
         factors = factors.view(torch.int8).view(-1, self._rank, lines)
         with _without_autocast(message):
-            tiles = torch.bmm(*self._scaled(exponents[:, None], factors))
-        rows, columns = self._split(self.scales(message)[:, None].float())
+            tiles = torch.bmm(*self._scale_factors(exponents[:, None], factors))
+        rows, columns = self._split_sides(self.scales(message)[:, None].float())
         levels = self._levels.index_select(0, words.int().flatten()).view_as(tiles)
         tiles.addcmul_(levels.mul_(rows), columns)
         return tiles if weight == 1 else tiles.mul_(weight)
@@ -75,20 +75,20 @@ class LowBitQuantizer:
     def _factorize(self, total: Tensor, used: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
         """Return the exponents ``[N, 1, height + width]`` and integers ``[N, rank, height + width]``."""
         # Rows and columns are brought to one size first, or the error of large ones would drown small ones.
-        rows, columns = map(_power_of_two, _mean_moduli(total, scratch))
+        rows, columns = map(_floor_power_of_two, _fit_magnitudes(total, scratch))
         even = torch.mul(total, used / rows, out=scratch).div_(columns)
         start = torch.bmm(self._sketch.expand(len(even), -1, -1), even)
-        right = _orthonormal(_orthonormal(start @ even.mT) @ even)
+        right = _orthonormalize(_orthonormalize(start @ even.mT) @ even)
         steps = right.abs().amax(2, keepdim=True).div_(_LARGEST_FACTOR).clamp_(min=_SMALLEST_UNIT)
         left = (right.div_(steps).round_() @ even.mT).mul_(steps.square_())
         largest = left.abs().amax((1, 2), keepdim=True)
-        unit = _power_of_two(largest.mul_(2 / _LARGEST_FACTOR).clamp_(min=_SMALLEST_UNIT))
+        unit = _floor_power_of_two(largest.mul_(2 / _LARGEST_FACTOR).clamp_(min=_SMALLEST_UNIT))
         exponents = torch.cat([rows.mT * unit, columns], 2).view(torch.int32) >> _MANTISSA
         return exponents.to(torch.uint8), torch.cat([left.div_(unit).round_(), right], 2).to(torch.int8)
 
     def _round(self, total: Tensor, used: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
         """Return the scales and the packed levels, and leave the residual in ``total``."""
-        rows, columns = _mean_moduli(total, scratch)
+        rows, columns = _fit_magnitudes(total, scratch)
         columns.mul_(step := _STEP[self._bits])
         # No level is zero, so rows and columns of zeros get a scale of zero.
         sent_rows = torch.threshold(rows.mT, _SMALLEST_ROW, 0.0).mul_(used)
@@ -100,20 +100,20 @@ class LowBitQuantizer:
             levels = torch.div(total, rows, out=scratch).div_(columns)
             levels.floor_().add_(0.5).clamp_(-self._top, self._top)
         words = (levels.view(-1, len(self._places)) @ self._places).add_(255 / 2).to(torch.uint8)
-        rows, columns = self._split(scales.float())
+        rows, columns = self._split_sides(scales.float())
         total.addcmul_(levels.mul_(rows), columns, value=-1)
         return scales, words
 
-    def _scaled(self, exponents: Tensor, factors: Tensor) -> tuple[Tensor, Tensor]:
+    def _scale_factors(self, exponents: Tensor, factors: Tensor) -> tuple[Tensor, Tensor]:
         """Return the factors ``[N, height, rank]`` and ``[N, rank, width]`` in float32."""
-        return self._split(factors * (exponents.int() << _MANTISSA).view(torch.float32))
+        return self._split_sides(factors * (exponents.int() << _MANTISSA).view(torch.float32))
 
-    def _split(self, lines: Tensor) -> tuple[Tensor, Tensor]:
+    def _split_sides(self, lines: Tensor) -> tuple[Tensor, Tensor]:
         rows, columns = torch.split(lines, self._sides, 2)
         return rows.mT, columns
 
 
-def _feed_back(tiles: Tensor, residual: Tensor, norms: Tensor) -> Tensor:
+def _apply_error_feedback(tiles: Tensor, residual: Tensor, norms: Tensor) -> Tensor:
     """Add the tiles to their residuals, and return which of them are not zero.
 
     A spike's residual is dropped, since it would undo the clipping. Its size alone does not show that: in
@@ -128,16 +128,16 @@ def _feed_back(tiles: Tensor, residual: Tensor, norms: Tensor) -> Tensor:
     return used
 
 
-def _mean_moduli(tiles: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
-    """Return rows ``[N, height, 1]`` and columns ``[N, 1, width]`` whose product fits the moduli."""
-    moduli = torch.abs(tiles, out=scratch)
-    rows = moduli.mean(2, keepdim=True).clamp_(min=_SMALLEST_ROW)
-    columns = rows.reciprocal().mT @ moduli
+def _fit_magnitudes(tiles: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
+    """Return rows ``[N, height, 1]`` and columns ``[N, 1, width]`` whose product fits the magnitudes."""
+    magnitudes = torch.abs(tiles, out=scratch)
+    rows = magnitudes.mean(2, keepdim=True).clamp_(min=_SMALLEST_ROW)
+    columns = rows.reciprocal().mT @ magnitudes
     # The divisor counts the rows that are not zero, such as the few of an embedding that a batch uses.
     return rows, columns.div_(columns.mean(2, keepdim=True).clamp_(min=1)).clamp_(min=_SMALLEST_COLUMN)
 
 
-def _orthonormal(rows: Tensor) -> Tensor:
+def _orthonormalize(rows: Tensor) -> Tensor:
     """Return orthonormal rows with the same span; those that depend on earlier ones come out shorter.
 
     Shifted Cholesky QR, since GPUs run it for a whole batch at once, and Householder QR matrix by matrix.
@@ -149,7 +149,7 @@ def _orthonormal(rows: Tensor) -> Tensor:
     return rows.float()
 
 
-def _power_of_two(positive: Tensor) -> Tensor:
+def _floor_power_of_two(positive: Tensor) -> Tensor:
     """Round down to a power of two."""
     return (positive.view(torch.int32) & _EXPONENT).view(torch.float32)
 

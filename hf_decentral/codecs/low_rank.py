@@ -1,4 +1,4 @@
-"""Matrices as products of two thin ones."""
+"""Low-rank compression: each matrix is sent as two thin factors."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from hf_decentral.errors import out_of_range
 
 
 class LowRank(Codec):
-    """The projection of each matrix on the few directions in which it is largest.
+    """Projects each matrix onto its few leading directions.
 
     One power step from a random start, as in PowerSGD and PowerGossip (Vogels et al. 2019, arXiv 1905.13727;
     2020, arXiv 2008.01425, where both ends of an edge take the step together; here the sender takes it).
-    Parameters with one axis, and matrices that two thin ones would not make smaller, are sent as they are.
+    Vectors, and matrices whose factors would be no smaller, are sent uncompressed.
     """
 
     def __init__(self, rank: int, layout: Sequence[Span] = ()) -> None:
@@ -27,30 +27,32 @@ class LowRank(Codec):
         self._layout = tuple(layout)
 
     def fit(self, layout: Sequence[Span]) -> LowRank:
-        """See :meth:`Codec.fit`."""
+        """Return a codec for the matrices of this layout."""
         return LowRank(self._rank, layout)
 
     def size(self, numel: int) -> int:
-        """Four bytes for each number of the thin matrices."""
-        return align_bytes(4 * sum(min(self._rank * (m + n), m * n) for _, m, n in self._matrices(numel)))
+        """Return four bytes for each element of the factors and of the uncompressed parameters."""
+        return align_bytes(
+            4 * sum(min(self._rank * (m + n), m * n) for _, m, n in self._list_matrices(numel))
+        )
 
     def contraction(self, numel: int) -> float:
-        """A projection loses nothing more than the matrix; a random direction holds its share in the mean."""
+        """Return the smallest ``rank / min(m, n)``, the share that random directions keep on average."""
         shares = [
             self._rank / min(rows, columns)
-            for _, rows, columns in self._matrices(numel)
+            for _, rows, columns in self._list_matrices(numel)
             if is_worth_factorizing(self._rank, rows, columns)
         ]
         return min(shares, default=1.0)
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """See :meth:`Codec.encode`."""
-        room = finite_(self._room("x", x.numel(), x, torch.float32).copy_(x))
-        for matrix, left, right in self._parts(room, code):
+        """Write each matrix's factors, or the matrix itself if that is smaller."""
+        buffer = finite_(self._get_scratch("x", x.numel(), x, torch.float32).copy_(x))
+        for matrix, left, right in self._split_message(buffer, code):
             if right is None:
                 left.copy_(matrix)
                 continue
-            # Drawn anew for each matrix, so that it does not matter which others are in the bucket.
+            # Reseeded for each matrix, so that it does not matter which others are in the bucket.
             seed = torch.Generator().manual_seed(tick)
             start = torch.randn(matrix.shape[1], self._rank, generator=seed).to(x.device, non_blocking=True)
             # Cubes leave the range of float32 where the matrix does not; powers of two divide exactly.
@@ -60,22 +62,22 @@ class LowRank(Codec):
             torch.matmul(matrix.T, left, out=right).mul_(scale)
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """See :meth:`Codec.add_`."""
-        for matrix, left, right in self._parts(out, code):
+        """Add ``weight`` times each product of factors to ``out``."""
+        for matrix, left, right in self._split_message(out, code):
             if right is None:
                 matrix.add_(left, alpha=weight)
             else:
                 matrix.addmm_(left.to(out.dtype), right.to(out.dtype).T, alpha=weight)
         return out
 
-    def _matrices(self, numel: int) -> list[tuple[int, int, int]]:
+    def _list_matrices(self, numel: int) -> list[tuple[int, int, int]]:
         whole: tuple[Span, ...] = ((0, (numel,)),)
         return list_matrices(self._layout or whole)
 
-    def _parts(self, x: Tensor, code: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor | None]]:
-        """Each matrix with its two thin ones in the message; or with its whole self, and None."""
+    def _split_message(self, x: Tensor, code: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor | None]]:
+        """Yield each matrix with its two factors in the message, or with its uncompressed copy and None."""
         words, at = code.view(torch.float32), 0
-        for offset, rows, columns in self._matrices(x.numel()):
+        for offset, rows, columns in self._list_matrices(x.numel()):
             matrix = x[offset : offset + rows * columns].view(rows, columns)
             length = min(self._rank * (rows + columns), rows * columns)
             part = words[at : at + length]
@@ -88,13 +90,13 @@ class LowRank(Codec):
 
 
 def check_rank(rank: int) -> None:
-    """Raise a SettingsError for thin matrices without a column."""
+    """Raise a SettingsError for a rank below 1."""
     if rank < 1:
         raise out_of_range("rank", rank, "1 or more", "4 is common")
 
 
 def list_matrices(layout: Sequence[Span]) -> list[tuple[int, int, int]]:
-    """Offset, rows and columns of everything in a bucket; a vector is one row."""
+    """Return the offset, rows and columns of each parameter in a bucket; a vector is one row."""
     return [
         (offset, shape[0], math.prod(shape[1:])) if len(shape) > 1 else (offset, 1, math.prod(shape))
         for offset, shape in layout
@@ -103,5 +105,5 @@ def list_matrices(layout: Sequence[Span]) -> list[tuple[int, int, int]]:
 
 
 def is_worth_factorizing(rank: int, rows: int, columns: int) -> bool:
-    """Whether two thin matrices have fewer numbers than the one that they stand for."""
+    """Return whether two factors of this rank have fewer elements than their matrix."""
     return rank * (rows + columns) < rows * columns

@@ -1,6 +1,6 @@
 """Quantization of gradient tiles with error feedback (Karimireddy et al. 2019, arXiv 1901.09847).
 
-A number is sent as an integer, times the scale of its row, times the scale of its column. Each of the three
+An element is sent as an integer, times its row's scale, times its column's scale. Each of the three
 has at most 8 significant bits, so their product is exact in float32: every device decodes the same bits,
 compiled or not, and replicas stay equal.
 """
@@ -25,12 +25,12 @@ _STALE_STEPS = 2.5
 _SILENT = 2.0**60  # a scale with which everything rounds to zero
 
 
-def _largest(tiles: Tensor) -> Tensor:
-    """Return the largest modulus ``[N, 1]`` of each tile."""
+def _find_absmax(tiles: Tensor) -> Tensor:
+    """Return the largest absolute value ``[N, 1]`` of each tile."""
     return tiles.abs().amax((1, 2))[:, None]
 
 
-def _scales(total: Tensor, levels: int) -> Tensor:
+def _compute_scales(total: Tensor, levels: int) -> Tensor:
     """Return the row and column scales ``[N, height + width]`` of tiles ``[N, height, width]``."""
     size = total.abs()
     rows = size.amax(2).clamp_(min=_SMALLEST_ROW)
@@ -44,7 +44,7 @@ def _quantize(total: Tensor, scales: Tensor, packed: bool) -> Tensor:
     rows, columns = scales[:, :height, None], scales[:, None, -width:]
     step = rows * columns
     integers = torch.div(total, step, out=step).round_()
-    # Packed, a byte holds a number of the tile's upper half and one of its lower half.
+    # Packed, a byte holds an element of the tile's upper half and one of its lower half.
     half = height // 2
     words = integers[:, :half].add(integers[:, half:], alpha=16) if packed else integers.clone()
     total.addcmul_(integers.mul_(columns), rows, value=-1)
@@ -62,31 +62,31 @@ def _dequantize(words: Tensor, scales: Tensor, packed: bool) -> Tensor:
     return torch.cat([low.mul_(columns).mul_(rows[:, :half]), high.mul_(columns).mul_(rows[:, half:])], 1)
 
 
-_EAGER: tuple[Callable[..., Tensor], ...] = _largest, _scales, _quantize, _dequantize
+_EAGER: tuple[Callable[..., Tensor], ...] = _find_absmax, _compute_scales, _quantize, _dequantize
 _without_compiler: set[torch.device] = set()
 
 
 class Quantizer:
     """Encodes tiles of one shape as messages, one row of bytes for each tile.
 
-    A number that is not finite makes its row's scale so, and reaches every worker as in a plain mean.
+    An element that is not finite makes its row's scale so, and reaches every worker as in a plain mean.
     """
 
     def __init__(self, bits: int, height: int, width: int) -> None:
         self._bits, self._height, self._width = bits, height, width
-        self._use(_EAGER)
+        self._set_kernels(_EAGER)
 
     def encode(self, tiles: Tensor, residual: Tensor) -> Tensor:
         """Return the message ``[N, bytes]`` for ``tiles + residual``, and leave its error in ``residual``."""
         levels = _LEVELS[self._bits]
         # Detached, or compiled code would be specific to the tensors that these are views of.
-        largest, residual = self._largest(tiles.detach()), residual.detach()
+        largest, residual = self._find_absmax(tiles.detach()), residual.detach()
         # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
         unused = largest == 0
-        keep = unused | (self._largest(residual) <= largest * (_STALE_STEPS / levels))
+        keep = unused | (self._find_absmax(residual) <= largest * (_STALE_STEPS / levels))
         total = torch.addcmul(tiles, residual, keep[:, :, None], out=residual)
         # Casts stay outside compiled code, which may drop a rounding, and converts bytes slowly on CPUs.
-        scales = self._scales(total, levels).masked_fill_(unused, _SILENT).bfloat16()
+        scales = self._compute_scales(total, levels).masked_fill_(unused, _SILENT).bfloat16()
         words = self._quantize(total, scales.float(), self._bits == 4).to(torch.int8)
         return torch.cat([scales.view(torch.int8), words.flatten(1)], 1)
 
@@ -103,30 +103,30 @@ class Quantizer:
         return message.view(torch.bfloat16)[:, : self._height + self._width]
 
     def fuse(self, counts: Iterable[int], device: torch.device) -> bool:
-        """Compile for these numbers of tiles now; return False if that or the check of the kernels failed.
+        """Compile for these tile counts now; return False if that or the check of the kernels failed.
 
         Later calls never compile, since they may run beside backward: what does not fit runs eagerly.
         """
         if device in _without_compiler:
             return False
         try:
-            self._use(torch.compile(function, dynamic=True) for function in _EAGER)
+            self._set_kernels(torch.compile(function, dynamic=True) for function in _EAGER)
             with torch.no_grad(), torch.autocast(device.type, enabled=False):
                 for count in counts:
-                    self._check(count, device)
+                    self._check_kernels(count, device)
         except Exception as error:  # a missing or broken compiler fails in many ways
             reason = str(error).strip().partition("\n")[0]
             logger.warning("Gradients are quantized without torch.compile, which is slower: %s", reason)
             _without_compiler.add(device)
-            self._use(_EAGER)
+            self._set_kernels(_EAGER)
             return False
-        self._use(map(torch._dynamo.run, _EAGER))
+        self._set_kernels(map(torch._dynamo.run, _EAGER))
         return True
 
-    def _use(self, functions: Iterable[Callable[..., Tensor]]) -> None:
-        self._largest, self._scales, self._quantize, self._dequantize = functions
+    def _set_kernels(self, functions: Iterable[Callable[..., Tensor]]) -> None:
+        self._find_absmax, self._compute_scales, self._quantize, self._dequantize = functions
 
-    def _check(self, count: int, device: torch.device) -> None:
+    def _check_kernels(self, count: int, device: torch.device) -> None:
         """Raise unless decoding is bitwise that of eager torch, and the residual is what is missing."""
         draw = torch.Generator(device).manual_seed(0)
         tiles = torch.rand(count, self._height, self._width, generator=draw, device=device).float().sub_(0.5)

@@ -1,4 +1,4 @@
-"""Few of the numbers: the largest, or some that the number of the message decides."""
+"""Sparsifying codecs: top-k and random-k."""
 
 from __future__ import annotations
 
@@ -12,91 +12,91 @@ from hf_decentral.codecs.base import Codec, align_bytes, finite_
 from hf_decentral.errors import out_of_range
 
 
-class _Few(Codec):
-    """Sends a share of the numbers, at least one of them."""
+class _Sparsifier(Codec):
+    """Base class of codecs that send a fraction of the elements, and at least one."""
 
     def __init__(self, fraction: float) -> None:
         super().__init__()
         if not 0 < fraction <= 1:
-            advice = "0.01 sends one number in a hundred"
+            advice = "0.01 sends one element in a hundred"
             raise out_of_range("fraction", fraction, "more than 0 and at most 1", advice)
         self._fraction = fraction
 
     def contraction(self, numel: int) -> float:
-        """The largest hold at least their share of the square, random ones just that in the mean."""
-        return sent_count(self._fraction, numel) / max(1, numel)
+        """Return ``k / numel``: a lower bound for top-k, and the expectation for random-k."""
+        return count_selected(self._fraction, numel) / max(1, numel)
 
 
-class TopK(_Few):
-    """The numbers of largest modulus, with their places (Aji and Heafield 2017, arXiv 1704.05021)."""
+class TopK(_Sparsifier):
+    """Sends the largest elements by magnitude, with indices (Aji and Heafield 2017, arXiv 1704.05021)."""
 
     def size(self, numel: int) -> int:
-        """Four bytes for a place and four for a number."""
-        return align_bytes(8 * sent_count(self._fraction, numel))
+        """Return four bytes for each index and four for each value."""
+        return align_bytes(8 * count_selected(self._fraction, numel))
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """See :meth:`Codec.encode`."""
-        places, values = self._parts(code, x.numel())
-        modulus = finite_(torch.abs(x, out=self._room("modulus", x.numel(), x, x.dtype)))
-        largest = torch.topk(modulus, len(places), sorted=False).indices
-        places.copy_(largest)
+        """Write the indices and values of the largest elements."""
+        indices, values = self._split_message(code, x.numel())
+        magnitudes = finite_(torch.abs(x, out=self._get_scratch("magnitudes", x.numel(), x, x.dtype)))
+        largest = torch.topk(magnitudes, len(indices), sorted=False).indices
+        indices.copy_(largest)
         values.copy_(finite_(x[largest]))
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """See :meth:`Codec.add_`."""
-        places, values = self._parts(code, out.numel())
-        return out.index_add_(0, places, values.to(out.dtype), alpha=weight)
+        """Add ``weight`` times the values to ``out`` at their indices."""
+        indices, values = self._split_message(code, out.numel())
+        return out.index_add_(0, indices, values.to(out.dtype), alpha=weight)
 
-    def _parts(self, code: Tensor, numel: int) -> tuple[Tensor, Tensor]:
-        k = sent_count(self._fraction, numel)
+    def _split_message(self, code: Tensor, numel: int) -> tuple[Tensor, Tensor]:
+        k = count_selected(self._fraction, numel)
         return code[: 4 * k].view(torch.int32), code[4 * k : 8 * k].view(torch.float32)
 
 
-class RandomK(_Few):
-    """A run of numbers that begins at a random place and goes on at the beginning.
+class RandomK(_Sparsifier):
+    """Sends a contiguous slice that starts at a random index and wraps around.
 
-    Every number is in it with probability ``fraction``, as in random-k (Stich et al. 2018, arXiv 1809.07599);
-    a run needs no list of places and is read straight out of memory. The message begins with the place.
+    Every element is in it with probability ``fraction``, as in random-k (Stich et al. 2018, arXiv
+    1809.07599), but a slice needs no list of indices and no gather. The message begins with the start index.
     """
 
     def size(self, numel: int) -> int:
-        """Eight bytes for the place and four for a number."""
-        return align_bytes(8 + 4 * sent_count(self._fraction, numel)) if numel else 0
+        """Return eight bytes for the start index and four for each value."""
+        return align_bytes(8 + 4 * count_selected(self._fraction, numel)) if numel else 0
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """See :meth:`Codec.encode`."""
+        """Write a start index that is drawn from ``tick``, and the slice's values."""
         if not x.numel():
             return
-        place = random.Random(tick).randrange(x.numel())
-        code[:8].view(torch.int64).fill_(place)
-        first, rest = self._runs(x, place)
-        values = self._values(code, x.numel())
+        start = random.Random(tick).randrange(x.numel())
+        code[:8].view(torch.int64).fill_(start)
+        first, rest = self._slice_wrapped(x, start)
+        values = self._view_values(code, x.numel())
         values[: len(first)].copy_(first)
         values[len(first) :].copy_(rest)
         finite_(values)
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """See :meth:`Codec.add_`."""
+        """Add ``weight`` times the values to their slice of ``out``."""
         if not out.numel():
             return out
-        values = self._values(code, out.numel())
-        place = code[:8].view(torch.int64)
-        if out.is_cuda:  # the host shall not wait for the place
-            run = torch.arange(len(values), device=out.device).add_(place).remainder_(out.numel())
+        values = self._view_values(code, out.numel())
+        start = code[:8].view(torch.int64)
+        if out.is_cuda:  # reading the start index would synchronize with the GPU
+            run = torch.arange(len(values), device=out.device).add_(start).remainder_(out.numel())
             return out.index_add_(0, run, values.to(out.dtype), alpha=weight)
-        first, rest = self._runs(out, int(place))
+        first, rest = self._slice_wrapped(out, int(start))
         first.add_(values[: len(first)].to(out.dtype), alpha=weight)
         rest.add_(values[len(first) :].to(out.dtype), alpha=weight)
         return out
 
-    def _runs(self, x: Tensor, place: int) -> tuple[Tensor, Tensor]:
-        end = place + sent_count(self._fraction, x.numel())
-        return x[place:end], x[: max(0, end - x.numel())]
+    def _slice_wrapped(self, x: Tensor, start: int) -> tuple[Tensor, Tensor]:
+        end = start + count_selected(self._fraction, x.numel())
+        return x[start:end], x[: max(0, end - x.numel())]
 
-    def _values(self, code: Tensor, numel: int) -> Tensor:
-        return code[8 : 8 + 4 * sent_count(self._fraction, numel)].view(torch.float32)
+    def _view_values(self, code: Tensor, numel: int) -> Tensor:
+        return code[8 : 8 + 4 * count_selected(self._fraction, numel)].view(torch.float32)
 
 
-def sent_count(fraction: float, numel: int) -> int:
-    """How many of ``numel`` numbers travel."""
+def count_selected(fraction: float, numel: int) -> int:
+    """Return how many of ``numel`` elements are sent: the fraction rounded up, and at least one."""
     return min(numel, max(1, math.ceil(fraction * numel)))

@@ -1,4 +1,4 @@
-"""AccumAdam and AccumAdamW: Adam whose moments remember windows of gradients instead of single ones.
+"""AccumAdam and AccumAdamW: Adam whose moments are updated once per window of gradients.
 
 The rule is that of arXiv 2410.11998 (algorithm "AccumAdam"), with ``s = accum``, ``k = ceil(t / s)``:
 
@@ -39,14 +39,14 @@ class AccumAdam(Optimizer):
         eps: added to the root of the second moment.
         weight_decay: L2 penalty, added to the gradient.
         accum: steps in a window, at least 1. With 1 this is ``torch.optim.Adam``.
-        horizon: what the betas count. ``"windows"``, as published: a moment remembers ``accum`` times as many
+        horizon: what the betas count. ``"windows"``, as published: a moment spans ``accum`` times as many
             steps as in Adam, for long runs. ``"steps"`` raises the betas to the power ``accum``, so that it
-            remembers as many steps as in Adam, for short ones.
+            spans as many steps as in Adam, for short ones.
         foreach: update all tensors with few kernels; None leaves the choice to torch (yes on GPUs).
 
     State of each parameter: ``step``, ``exp_avg``, ``exp_avg_sq`` and ``accum_grad`` (the window's mean so
     far), the last three in the parameter's shape and dtype. A step allocates one temporary (with L2 a second
-    one), as Adam's does. Parameters whose gradient is None are skipped and their window stands still.
+    one), as Adam's does. Parameters whose gradient is None are skipped and their window does not advance.
 
     Raises:
         SettingsError: a value out of its range.
@@ -74,34 +74,38 @@ class AccumAdam(Optimizer):
         """Add a group of parameters; its settings are checked like those of the constructor."""
         super().add_param_group(param_group)
         try:
-            _check(self.param_groups[-1], type(self).__name__)
+            _check_group(self.param_groups[-1], type(self).__name__)
         except Exception:
             self.param_groups.pop()  # a refused group leaves nothing behind
             raise
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Update every parameter that has a gradient; give back what the closure returned, if any."""
+        """Update every parameter that has a gradient; return the closure's loss, if there is a closure."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
         for group in self.param_groups:
-            tensors = [self._of(parameter) for parameter in group["params"] if parameter.grad is not None]
+            tensors = [
+                self._collect_tensors(parameter)
+                for parameter in group["params"]
+                if parameter.grad is not None
+            ]
             foreach = group["foreach"]
             if foreach is None:
                 parameters = [tensor.parameter for tensor in tensors]
                 foreach = _default_to_fused_or_foreach(parameters, differentiable=False, use_fused=False)[1]
-            for step, together in _alike(tensors, foreach):
-                rule = _Rule.at(step, group, self._decoupled)
+            for step, together in _group_for_update(tensors, foreach):
+                rule = _StepCoefficients.for_step(step, group, self._decoupled)
                 if foreach:
-                    _step_together(rule, *map(list, zip(*together, strict=True)))
+                    _multi_tensor_step(rule, *map(list, zip(*together, strict=True)))
                 else:
-                    _step_alone(rule, *together[0])
+                    _single_tensor_step(rule, *together[0])
         return loss
 
-    def _of(self, parameter: Tensor) -> _Tensors:
-        """One parameter with its gradient and its state, which begins as zeros."""
+    def _collect_tensors(self, parameter: Tensor) -> _ParameterState:
+        """Return a parameter with its gradient and its state, which is created as zeros on first use."""
         gradient = parameter.grad
         if gradient is None or gradient.is_sparse:
             raise ParameterError(
@@ -111,11 +115,11 @@ class AccumAdam(Optimizer):
             )
         state = self.state[parameter]
         if not state:
-            # A number on the CPU, as torch keeps it: reading it never waits for a GPU.
+            # A scalar on the CPU, as torch keeps it: reading it never waits for a GPU.
             state["step"] = torch.zeros((), dtype=torch.int64)
             for name in ("exp_avg", "exp_avg_sq", "accum_grad"):
                 state[name] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
-        return _Tensors(
+        return _ParameterState(
             parameter, gradient, state["exp_avg"], state["exp_avg_sq"], state["accum_grad"], state["step"]
         )
 
@@ -145,8 +149,8 @@ class AccumAdamW(AccumAdam):
         super().__init__(params, lr, betas, eps, weight_decay, accum=accum, horizon=horizon, foreach=foreach)
 
 
-class _Tensors(NamedTuple):
-    """A parameter, its gradient, m, v, a: all of one shape; and its counter."""
+class _ParameterState(NamedTuple):
+    """A parameter with its gradient, moments and window mean, all of one shape, and its step counter."""
 
     parameter: Tensor
     gradient: Tensor
@@ -156,8 +160,8 @@ class _Tensors(NamedTuple):
     step: Tensor
 
 
-class _Rule(NamedTuple):
-    """The numbers of one step; k and the position in the window are in them already."""
+class _StepCoefficients(NamedTuple):
+    """The scalar coefficients of one step, bias corrections included."""
 
     beta1: float
     beta2: float
@@ -172,8 +176,8 @@ class _Rule(NamedTuple):
     commits: bool
 
     @classmethod
-    def at(cls, step: int, group: dict[str, Any], decoupled: bool) -> _Rule:
-        """The rule of step number ``step`` (the first is 1)."""
+    def for_step(cls, step: int, group: dict[str, Any], decoupled: bool) -> _StepCoefficients:
+        """Compute the coefficients of step number ``step``, counted from 1."""
         accum, decay, rate = group["accum"], group["weight_decay"], float(group["lr"])
         power = accum if group["horizon"] == "steps" else 1
         beta1, beta2 = (float(beta) ** power for beta in group["betas"])
@@ -194,9 +198,11 @@ class _Rule(NamedTuple):
         )
 
 
-def _alike(tensors: list[_Tensors], foreach: bool) -> Iterator[tuple[int, list[_Tensors]]]:
-    """Count the step, and put together what one call may update: same device, dtypes and step number."""
-    together: dict[Any, list[_Tensors]] = {}
+def _group_for_update(
+    tensors: list[_ParameterState], foreach: bool
+) -> Iterator[tuple[int, list[_ParameterState]]]:
+    """Advance the step counters, and group the tensors by device, dtypes and step for one call each."""
+    together: dict[Any, list[_ParameterState]] = {}
     for number, tensor in enumerate(tensors):
         tensor.step.add_(1)
         kind = (tensor.parameter.device, tensor.parameter.dtype, tensor.gradient.dtype)
@@ -205,8 +211,10 @@ def _alike(tensors: list[_Tensors], foreach: bool) -> Iterator[tuple[int, list[_
         yield step, alike
 
 
-def _step_alone(rule: _Rule, x: Tensor, g: Tensor, m: Tensor, v: Tensor, a: Tensor, _: Tensor) -> None:
-    """One tensor; the same operations in the same order as ``_step_together``."""
+def _single_tensor_step(
+    rule: _StepCoefficients, x: Tensor, g: Tensor, m: Tensor, v: Tensor, a: Tensor, _: Tensor
+) -> None:
+    """Update one parameter, with the same operations in the same order as ``_multi_tensor_step``."""
     if rule.l2:
         g = g.add(x, alpha=rule.l2)
     if rule.shrink != 1:
@@ -221,8 +229,8 @@ def _step_alone(rule: _Rule, x: Tensor, g: Tensor, m: Tensor, v: Tensor, a: Tens
         a.zero_()
 
 
-def _step_together(
-    rule: _Rule,
+def _multi_tensor_step(
+    rule: _StepCoefficients,
     x: list[Tensor],
     g: list[Tensor],
     m: list[Tensor],
@@ -230,7 +238,7 @@ def _step_together(
     a: list[Tensor],
     _: list[Tensor],
 ) -> None:
-    """Tensors of one device, dtype and step number, with one kernel for each operation."""
+    """Update parameters of one device, dtype and step number, with one kernel per operation."""
     if rule.l2:
         g = list(torch._foreach_add(g, x, alpha=rule.l2))
     if rule.shrink != 1:
@@ -250,15 +258,13 @@ def _step_together(
         torch._foreach_zero_(a)
 
 
-def _check(group: dict[str, Any], optimizer: str) -> None:
+def _check_group(group: dict[str, Any], optimizer: str) -> None:
     for name, value in (("lr", group["lr"]), ("eps", group["eps"]), ("weight_decay", group["weight_decay"])):
         if not 0 <= float(value) < float("inf"):
             raise out_of_range(name, value, "a finite number that is not negative", "give 0 or more")
     betas = group["betas"]
     if len(betas) != 2 or not all(0 <= float(beta) < 1 for beta in betas):
-        raise out_of_range(
-            "betas", betas, "two numbers, each from 0 up to but not 1", "Adam's are (0.9, 0.999)"
-        )
+        raise out_of_range("betas", betas, "two numbers, each in [0, 1)", "Adam's are (0.9, 0.999)")
     accum = group["accum"]
     if isinstance(accum, bool) or not isinstance(accum, int) or accum < 1:
         raise out_of_range("accum", accum, "a whole number of steps, at least 1", "1 makes it plain Adam")

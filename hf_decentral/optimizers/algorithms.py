@@ -1,4 +1,4 @@
-"""The algorithms of the literature by name, each made of parts of the other rooms."""
+"""Published algorithms by name, each a combination of optimizer, order, averaging method and topology."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from hf_decentral.names import Table, split
 
 @dataclass(frozen=True)
 class Algorithm:
-    """One algorithm, in the words of :func:`hf_decentral.decentralize`."""
+    """A published algorithm, expressed as arguments of :func:`hf_decentral.decentralize`."""
 
-    summary: str  # what it is, for people
+    summary: str  # a one-line description
     source: str  # the paper
     optimizer: str = "sgd"  # name of the local optimizer
-    # Of that optimizer, where they are not its defaults.
+    # That optimizer's settings, where they differ from its defaults.
     settings: Mapping[str, float] = field(default_factory=dict)
-    order: str = "atc"  # where the average stands relative to the local step
+    order: str = "atc"  # of the average and the local step
     averaging: str = "plain"  # what is sent and how it is combined
-    # The rounds. `{topology}` stands for the one that a user asks for; without it the algorithm has its own.
-    # `{period}` stands for `period`.
+    # A template: `{topology}` is replaced by the user's topology, and `{period}` by `period`. Without
+    # `{topology}`, the algorithm fixes its own.
     topology: str = "{topology}"
     period: int = 1  # steps from one round to the next
-    # Local steps that an exchange travels, where that is not what the order says; `"period"` is the whole
-    # time until the next begins.
+    # Local steps for which an exchange is in flight, if not the order's default; `"period"` means until the
+    # next exchange begins.
     delay: int | str | None = None
-    lr: float = 0.1  # the learning rate with which a comparison may begin
+    lr: float = 0.1  # the default learning rate in comparisons
     alone: str = ""  # why it has no global step, and so runs in no Trainer; empty where it has one
-    name: str = ""  # under which `build` found it; empty for your own
+    name: str = ""  # its name in the table, set by `build`; empty for a custom one
     deadline: bool = False  # in the simulator, slow workers use only the samples they finish in time
 
     def __str__(self) -> str:
-        """Its name, or what it is where it has none."""
+        """Return the name, or the summary if there is no name."""
         return self.name or self.summary
 
     @property
@@ -44,15 +44,15 @@ class Algorithm:
         return "{topology}" in self.topology
 
     def every(self, period: int | None) -> Algorithm:
-        """The same with another number of steps from round to round; None leaves it."""
+        """Return a copy with another number of steps between rounds; None keeps the current one."""
         if period is None:
             return self
         if period < 1:
             raise out_of_range("period", period, "1 or more", "1 is a round in every step")
         if self.alone and period != self.period and "{period}" not in self.topology:
-            raise _always_so(str(self), "period", self.period, period)
+            raise _fixed_setting_error(str(self), "period", self.period, period)
         if "{period}" not in self.topology:
-            if _word(self.averaging) == "blend":
+            if _strip_arguments(self.averaging) == "blend":
                 expected = f"none: {self} averages one fragment in every step"
                 raise out_of_range("period", period, expected, f"write averaging='blend({period})'")
             own = not self.takes_any_topology
@@ -60,18 +60,18 @@ class Algorithm:
         return replace(self, period=period)
 
     def using(self, order: str | None = None, averaging: str | None = None) -> Algorithm:
-        """The same with another order or averaging method; None leaves its own.
+        """Return a copy with another order or averaging method; None keeps the current one.
 
-        Where the method is what makes the algorithm, only its arguments can change: ``choco(int8)``. For
+        If the method defines the algorithm, only its arguments can change: ``choco(int8)``. For
         DiLoCo a codec alone is short for that: ``int4`` means ``diloco(int4)``.
         """
         order = self.order if order is None else order
-        averaging = self.averaging if averaging is None else _with_codec(self.averaging, averaging)
+        averaging = self.averaging if averaging is None else _insert_codec(self.averaging, averaging)
         for part, own, given in (("order", self.order, order), ("averaging", self.averaging, averaging)):
             if self.alone and given != own and (part == "order" or own == "plain"):
-                raise _always_so(str(self), part, own, given)
-        if self.averaging != "plain" and _word(averaging) != _word(self.averaging):
-            codecs = OPTIONAL_CODECS.get(_word(self.averaging))
+                raise _fixed_setting_error(str(self), part, own, given)
+        if self.averaging != "plain" and _strip_arguments(averaging) != _strip_arguments(self.averaging):
+            codecs = OPTIONAL_CODECS.get(_strip_arguments(self.averaging))
             other = "an algorithm that sends plain parameters, such as 'dpsgd'"
             raise SettingsError(
                 f"averaging={averaging!r} was given with algorithm={str(self)!r}",
@@ -79,14 +79,14 @@ class Algorithm:
                 f"longer {self}",
                 f"leave averaging out, or name {'one of ' + ', '.join(codecs) if codecs else other}",
             )
-        return replace(self, order=order, averaging=_with_defaults(self.averaging, averaging))
+        return replace(self, order=order, averaging=_fill_defaults(self.averaging, averaging))
 
     def rounds(self, topology: str) -> str:
-        """The name of the topology with which ``decentralize`` is to be called."""
+        """Return the topology expression to pass to ``decentralize``, given the user's topology."""
         return self.topology.format(topology=topology, period=self.period)
 
     def to_arguments(self, topology: str) -> dict[str, Any]:
-        """The arguments of ``decentralize()``."""
+        """Return the keyword arguments of ``decentralize()`` that run this algorithm."""
         return {
             "topology": self.rounds(topology),
             "order": self.order,
@@ -95,32 +95,34 @@ class Algorithm:
         }
 
 
-def _word(method: str) -> str:
-    """The name of an averaging method, without what stands in parentheses and without rules behind it."""
+def _strip_arguments(method: str) -> str:
+    """Return the bare name of an averaging method, without its arguments and rules."""
     return method.partition(";")[0].partition("(")[0].strip()
 
 
-def _with_codec(own: str, given: str) -> str:
+def _insert_codec(own: str, given: str) -> str:
     """Return the method ``own`` with ``given`` as its codec, if it takes that codec; else ``given``."""
-    codecs = OPTIONAL_CODECS.get(_word(own), ())
+    codecs = OPTIONAL_CODECS.get(_strip_arguments(own), ())
     codec, semicolon, rules = given.partition(";")
     if codec.strip() not in codecs:
         return given
     numbers = [part for part in split(own.partition("(")[2].partition(")")[0]) if part not in codecs]
-    return f"{_word(own)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
+    return f"{_strip_arguments(own)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
 
 
-def _with_defaults(own: str, given: str) -> str:
+def _fill_defaults(own: str, given: str) -> str:
     """Return ``given`` with the arguments of ``own`` that it leaves out; algorithms may share a method."""
     method, semicolon, rules = given.partition(";")
     defaults, arguments = (split(text.partition("(")[2].rpartition(")")[0]) for text in (own, method))
     if len(arguments) >= len(defaults) or method.count("(") != method.count(")"):
         return given
-    return f"{_word(own)}({', '.join([*arguments, *defaults[len(arguments) :]])}){semicolon}{rules}"
+    return (
+        f"{_strip_arguments(own)}({', '.join([*arguments, *defaults[len(arguments) :]])}){semicolon}{rules}"
+    )
 
 
-def _always_so(algorithm: str, part: str, own: object, given: object) -> SettingsError:
-    """Another order, averaging or period for an algorithm without a global step."""
+def _fixed_setting_error(algorithm: str, part: str, own: object, given: object) -> SettingsError:
+    """Return the error for changing the order, averaging or period of an asynchronous algorithm."""
     return SettingsError(
         f"{part}={given!r} was given with algorithm={algorithm!r}",
         f"expected {own!r}: its workers meet in pairs or send messages by a fixed rule",
@@ -128,13 +130,13 @@ def _always_so(algorithm: str, part: str, own: object, given: object) -> Setting
     )
 
 
-_WAITS = "its workers step and communicate asynchronously, each at its own pace"
+_ASYNCHRONOUS = "its workers step and communicate asynchronously, each at its own pace"
 
 TABLE = Table(
     "algorithm",
     {
         "accumadam": Algorithm(
-            "Adam whose moments are gathered over windows of steps; parameters are averaged",
+            "Adam whose moments are accumulated over windows of steps; parameters are averaged",
             "From Promise to Practice, ICLR 2025, arXiv 2410.11998",
             optimizer="accumadam",
             order="awc",
@@ -148,9 +150,9 @@ TABLE = Table(
             lr=0.003,
         ),
         "ad_psgd": Algorithm(
-            "SGD in asynchronous pairs: nobody waits for a step of another",
+            "SGD in asynchronous pairs: no worker waits for another's step",
             "Lian et al. 2018, arXiv 1710.06952",
-            alone=_WAITS,
+            alone=_ASYNCHRONOUS,
         ),
         "anytime_sgd": Algorithm(
             "gradients at a running mean of the iterates", "arXiv 2506.00961", averaging="anytime", lr=0.003
@@ -179,7 +181,7 @@ TABLE = Table(
             topology="complete",
         ),
         "lasgd": Algorithm(
-            "an All-Reduce is always in flight behind local steps (reduced: equal step counts)",
+            "an All-Reduce is always in flight during local steps (reduced: equal step counts)",
             "arXiv 2203.13085",
             order="awc",
             topology="every({period}, complete)",
@@ -193,7 +195,7 @@ TABLE = Table(
             topology="complete",
         ),
         "overlap_local_sgd": Algorithm(
-            "a pull towards an anchor that is averaged behind the local steps",
+            "a pull towards an anchor that is averaged during the local steps",
             "arXiv 2002.09539",
             averaging="pullback",
             topology="every({period}, complete)",
@@ -235,19 +237,19 @@ TABLE = Table(
             averaging="swarm",
             topology="every({period}, {topology})",
             period=4,
-            alone=_WAITS,
+            alone=_ASYNCHRONOUS,
         ),
         "adsgd": Algorithm(
             "asynchronous SGD on the newest model received from each neighbour",
             "arXiv 2505.10322",
             averaging="mailbox",
-            alone=_WAITS,
+            alone=_ASYNCHRONOUS,
         ),
         "layup": Algorithm(
             "each layer is updated and pushed to a random neighbour during backward",
             "Fokam et al. 2024, arXiv 2410.05985",
             averaging="layer_push",
-            alone=_WAITS,
+            alone=_ASYNCHRONOUS,
         ),
         "lock_free_sgd": Algorithm(
             "lock-free local steps, summed by an asynchronous server (reduced: threads are staleness)",
@@ -255,32 +257,32 @@ TABLE = Table(
             averaging="server",
             topology="every({period}, complete)",
             period=4,
-            alone=_WAITS,
+            alone=_ASYNCHRONOUS,
         ),
         "large_delay_sgd": Algorithm(
             "an asynchronous server with rates for large delays (reduced: no projection, delays do not grow)",
             "Zhou et al. 2021, arXiv 2107.02919",
             averaging="decaying_server",
             topology="complete",
-            alone=_WAITS,
+            alone=_ASYNCHRONOUS,
         ),
         "al_dsgd": Algorithm(
-            "a pull towards the neighbour of the smallest loss and that of the most neighbours",
+            "a pull towards the neighbours of lowest loss and highest degree",
             "He et al. 2024, arXiv 2405.11389",
             averaging="al_dsgd",
         ),
         "choco": Algorithm(
-            "the largest differences to what the neighbours know already",
+            "top-k of the differences from what the neighbours have received so far",
             "Koloskova et al. 2019, arXiv 1902.00340",
             averaging="choco",
         ),
         "consensus_control": Algorithm(
-            "a round only where the consensus distance is not below a bound",
+            "a round only while the consensus distance is above a threshold",
             "Kong et al. 2021, arXiv 2102.04828",
             topology="above(0.5, {topology})",
         ),
         "d2": Algorithm(
-            "exact diffusion: the bias of unequal data taken out with what the last round changed",
+            "exact diffusion: a correction term removes the bias of heterogeneous data",
             "Tang et al. 2018, arXiv 1803.07068",
             averaging="d2",
             topology="lazy({topology})",
@@ -293,19 +295,19 @@ TABLE = Table(
             lr=0.003,
         ),
         "damsgrad": Algorithm(
-            "AMSGrad whose second moments agree among the workers",
+            "AMSGrad with second moments averaged across workers",
             "Chen et al. 2021, arXiv 2109.03194",
             order="awc",
             averaging="amsgrad",
             lr=0.003,
         ),
         "deepsqueeze": Algorithm(
-            "parameters are encoded, and what was lost is sent with the next",
+            "compressed parameters with error feedback",
             "Tang et al. 2019, arXiv 1907.07346",
             averaging="deepsqueeze",
         ),
         "diloco": Algorithm(
-            "an outer step of Nesterov's momentum on the way that all went together",
+            "an outer step with Nesterov momentum on the workers' mean update",
             "Douillard et al. 2023, arXiv 2311.08105",
             optimizer="adamw",
             averaging="diloco",
@@ -314,14 +316,14 @@ TABLE = Table(
             lr=0.003,
         ),
         "dc_s3gd": Algorithm(
-            "an all-reduce behind the next step, gradients corrected for its delay",
+            "an All-Reduce overlapped with the next step, gradients corrected for its delay",
             "Rigazzi 2019, arXiv 1911.02516",
             averaging="dc_s3gd",
             order="awc",
             topology="complete",
         ),
         "decentlam": Algorithm(
-            "momentum of the step with its average, without the bias of local momentum",
+            "momentum of local step plus averaging, without the bias of local momentum",
             "Yuan et al. 2021, arXiv 2104.11981",
             averaging="decentlam",
             lr=0.02,
@@ -331,24 +333,24 @@ TABLE = Table(
             "Lian et al. 2017, arXiv 1705.09056",
         ),
         "gradient_tracking": Algorithm(
-            "steps along an estimate of the mean gradient, which travels with the parameters",
+            "steps along an estimate of the mean gradient, which is sent with the parameters",
             "Nedić et al. 2017, arXiv 1607.03218",
             averaging="gradient_tracking",
         ),
         "ldsgd": Algorithm(
-            "local SGD with neighbours: a round in every so many steps",
+            "local SGD with neighbours: one gossip round per period",
             "Li et al. 2019, arXiv 1910.09126",
             topology="every({period}, {topology})",
             period=4,
         ),
         "local_sgd": Algorithm(
-            "SGD apart, the mean of all in every so many steps",
+            "independent SGD steps, and the mean of all workers once per period",
             "Stich 2018, arXiv 1805.09767",
             topology="every({period}, complete)",
             period=4,
         ),
         "moniqua": Algorithm(
-            "parameters modulo a bound in a few bits, which a near neighbour can complete",
+            "parameters modulo a bound in a few bits, which a neighbour with close values can decode",
             "Lu and De Sa 2020, arXiv 2002.11787",
             averaging="moniqua",
         ),
@@ -360,7 +362,7 @@ TABLE = Table(
             lr=0.02,
         ),
         "noloco": Algorithm(
-            "an outer step with one random other: nobody waits for all",
+            "an outer step with one random partner, without a global barrier",
             "Kolehmainen et al. 2025, arXiv 2506.10911",
             optimizer="adam",
             averaging="noloco",
@@ -369,7 +371,7 @@ TABLE = Table(
             lr=0.003,
         ),
         "oldsgd": Algorithm(
-            "local SGD whose exchange travels behind all the local steps",
+            "local SGD whose exchange overlaps with all the local steps",
             "arXiv 2601.01493",
             order="awc",
             topology="every({period}, lazy({topology}))",
@@ -377,18 +379,18 @@ TABLE = Table(
             delay="period",
         ),
         "osgp": Algorithm(
-            "push-sum along directed rounds that travels behind the computing",
+            "push-sum along directed rounds, overlapped with compute",
             "Assran et al. 2018, arXiv 1811.10792",
             order="awc",
             averaging="push_sum",
         ),
         "powergossip": Algorithm(
-            "neighbours find the main directions of their differences together",
+            "low-rank differences between neighbours, by a joint power iteration",
             "Vogels et al. 2020, arXiv 2008.01425",
             averaging="powergossip",
         ),
         "scalecom": Algorithm(
-            "the mean of the few numbers that one worker in turn chooses; the others are remembered",
+            "sparse updates at indices that a rotating leader chooses, with error feedback",
             "Chen et al. 2020, arXiv 2104.11125",
             averaging="scalecom",
             topology="complete",
@@ -399,7 +401,7 @@ TABLE = Table(
             averaging="push_sum",
         ),
         "slowmo": Algorithm(
-            "slow momentum on the way that all went together",
+            "slow momentum on the workers' mean update",
             "Wang et al. 2019, arXiv 1910.00643",
             averaging="slowmo",
             topology="every({period}, complete)",
@@ -425,13 +427,13 @@ TABLE = Table(
             lr=0.003,
         ),
         "qg_dadam": Algorithm(
-            "Adam whose moments follow what step and average did to the parameters",
+            "Adam with quasi-global moments, which follow the averaged update",
             "Lin et al. 2021, arXiv 2102.04761",
             averaging="qg_dadam",
             lr=0.001,
         ),
         "qg_dsgdm": Algorithm(
-            "momentum of what step and average did to the parameters",
+            "SGD with quasi-global momentum, which follows the averaged update",
             "Lin et al. 2021, arXiv 2102.04761",
             averaging="qg_dsgdm",
             lr=0.02,
@@ -443,5 +445,5 @@ names = TABLE.names
 
 
 def build(name: str) -> Algorithm:
-    """The algorithm of that name."""
+    """Look up an algorithm by name."""
     return replace(TABLE[name], name=name)

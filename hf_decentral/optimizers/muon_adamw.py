@@ -11,11 +11,11 @@ from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, ParamsT
 
 from hf_decentral.errors import ParameterError, SettingsError
-from hf_decentral.optimizers.table import decay_groups, embeddings_and_heads
+from hf_decentral.optimizers.table import decay_groups, find_embeddings_and_head
 
 
 class MuonAdamW(Optimizer):
-    """One optimizer over two rules: a param group says ``"rule": "muon"`` or ``"rule": "adamw"``.
+    """One optimizer that runs Muon or AdamW on each param group, as the group's ``"rule"`` says.
 
     torch's Muon takes matrices only; embeddings, heads, norms and biases are left to AdamW, as its authors
     advise. There is one list of groups and one state, so schedulers, clipping, checkpoints and gossip see an
@@ -34,11 +34,11 @@ class MuonAdamW(Optimizer):
         muon: dict[str, Any] | None = None,
     ) -> None:
         common: dict[str, Any] = {"lr": lr, "weight_decay": weight_decay}
-        # A first parameter, replaced at once: torch refuses optimizers without any.
-        seed = torch.nn.Parameter(torch.zeros(1, 1))
+        # A placeholder, since torch refuses optimizers without parameters.
+        placeholder = torch.nn.Parameter(torch.zeros(1, 1))
         self._rules: dict[str, Optimizer] = {
-            "muon": torch.optim.Muon([seed], **common, **(muon or {})),
-            "adamw": torch.optim.AdamW([seed], **common),
+            "muon": torch.optim.Muon([placeholder], **common, **(muon or {})),
+            "adamw": torch.optim.AdamW([placeholder], **common),
         }
         super().__init__(list(groups), common)
 
@@ -54,12 +54,12 @@ class MuonAdamW(Optimizer):
         super().add_param_group(param_group)
 
     def __getstate__(self) -> dict[str, Any]:
-        """What a copy or a pickle takes along: torch's part and the two rules."""
+        """Return the state for copying and pickling: torch's, and the two inner optimizers."""
         return {**super().__getstate__(), "_rules": self._rules}
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step every group by its rule; give back what the closure returned, if there is one."""
+        """Step every group by its rule; return the closure's loss, if there is a closure."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -85,8 +85,8 @@ def check_matrices(parameters: Iterable[Tensor]) -> None:
 
 
 def from_model(model: nn.Module, lr: float = 1e-3, weight_decay: float = 0.1, **settings: Any) -> Optimizer:
-    """Hidden matrices to Muon, the rest to AdamW; one learning rate serves both (arXiv 2502.16982)."""
-    outside = embeddings_and_heads(model)
+    """Build Muon for a model's hidden matrices and AdamW for the rest, at one rate (arXiv 2502.16982)."""
+    outside = find_embeddings_and_head(model)
     groups = []
     for group in decay_groups(model, weight_decay):
         hidden = [p for p in group["params"] if p.ndim == 2 and id(p) not in outside]
@@ -108,7 +108,7 @@ def from_model(model: nn.Module, lr: float = 1e-3, weight_decay: float = 0.1, **
 
 
 def muon(params: ParamsT, **settings: Any) -> Optimizer:
-    """torch's Muon, for parameters that are matrices."""
+    """Build torch's Muon, after checking that all parameters are matrices."""
     entries: list[Any] = list(params)
     for entry in entries:
         if isinstance(entry, dict):

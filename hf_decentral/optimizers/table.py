@@ -1,6 +1,6 @@
 """The table of local optimizers: names become torch optimizers here, and nowhere else.
 
-A new optimizer is one row. None of them knows of neighbours; ``decentralize`` makes any of them gossip.
+A new optimizer is one row. All of them are purely local; ``decentralize`` makes any of them gossip.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ WINDOW = ("accum", "horizon")
 class Row(AnyRow):
     """One optimizer; :attr:`make` is its class, called with parameters or groups and with settings."""
 
-    # Other names of it; `d…` is what the literature calls it once it averages with neighbours.
+    # Other names; `d…` is the literature's name for the decentralized form.
     aliases: tuple[str, ...] = ()
-    model_home: str = ""  # where `from_model` is
+    model_home: str = ""  # the dotted path of `from_model`
 
     @property
     def from_model(self) -> Callable[..., Optimizer] | None:
-        """Makes it from a whole model, where that takes more than decay groups."""
+        """The function that builds it from a whole model; None if weight-decay groups are enough."""
         return import_object(self.model_home) if self.model_home else None
 
 
@@ -51,23 +51,23 @@ OPTIMIZERS = Table(
 
 
 def names() -> list[str]:
-    """Every name that ``build`` knows, aliases included."""
+    """Return every name that ``build`` accepts, aliases included."""
     return [name for key, row in OPTIMIZERS.items() for name in (key, *row.aliases)]
 
 
 def list_settings(name: str) -> frozenset[str]:
-    """The settings that an optimizer takes, for example ``{"lr", "betas", …}``."""
+    """Return the settings that an optimizer takes, for example ``{"lr", "betas", …}``."""
     return frozenset(inspect.signature(get_row(name).make).parameters) - {"params"}
 
 
 def get_row(name: str) -> Row:
-    """The row of an optimizer, by its name or another one of it."""
-    return OPTIMIZERS[_key(name)]
+    """Return the row of an optimizer, given its name or an alias."""
+    return OPTIMIZERS[_resolve_name(name)]
 
 
 def check_settings(name: str, given: dict[str, Any]) -> None:
-    """See that an optimizer has these settings."""
-    key = _key(name)
+    """Raise a SettingsError unless the optimizer takes all the given settings."""
+    key = _resolve_name(name)
     known = list_settings(key)
     for setting, value in given.items():
         if setting in WINDOW and setting not in known:
@@ -95,9 +95,8 @@ def build(
         params_or_model: a model (its trainable parameters are put into decay groups), or whatever a torch
             optimizer takes.
         embedding_scale: learning rate of the embeddings (and of a head tied to them) as a multiple of ``lr``;
-            of a model only. A token that one of ``n`` workers has seen moves the mean over them by an
-            ``n``-th of Adam's step, where All-Reduce makes the whole one; the number of workers makes up for
-            that.
+            needs a model. A token that only one of ``n`` workers has seen moves their mean by ``1/n`` of
+            Adam's step, whereas All-Reduce takes the whole step; a scale of ``n`` compensates.
         settings: settings of that optimizer; those that are None are left at their defaults.
 
     Raises:
@@ -106,12 +105,14 @@ def build(
     """
     from torch import nn
 
-    key = _key(name)
+    key = _resolve_name(name)
     row = OPTIMIZERS[key]
     given = {setting: value for setting, value in settings.items() if value is not None}
     check_settings(key, given)
     model = params_or_model if isinstance(params_or_model, nn.Module) else None
-    scale = _checked_scale(embedding_scale, key, sorts=model is None or row.from_model is not None)
+    scale = _resolve_embedding_scale(
+        embedding_scale, key, pregrouped=model is None or row.from_model is not None
+    )
     try:
         if model is None:
             optimizer: Optimizer = row.make(params_or_model, **given)
@@ -132,16 +133,16 @@ def build(
     return optimizer
 
 
-def _checked_scale(scale: float | None, optimizer: str, sorts: bool) -> float:
-    """``embedding_scale``, unless nobody can tell which parameters are embeddings."""
+def _resolve_embedding_scale(scale: float | None, optimizer: str, pregrouped: bool) -> float:
+    """Validate ``embedding_scale`` and return it; refuse it if embeddings cannot get their own group."""
     if scale is None or scale == 1:
         return 1.0
     if not scale > 0:
         raise out_of_range("embedding_scale", scale, "a number above 0", "1 is the rate of the rest")
-    if sorts:
+    if pregrouped:
         raise SettingsError(
             f"embedding_scale was given for {optimizer!r}",
-            "it needs a whole model, and an optimizer that does not sort its parameters itself as muon does",
+            "it needs a whole model, and an optimizer that does not group its parameters itself, unlike muon",
             "leave it out, or give parameter groups with an lr of their own",
         )
     return scale
@@ -175,7 +176,7 @@ def scale_embeddings(optimizer: Optimizer, model: nn.Module, scale: float) -> No
 
     To be called before the first step and before a scheduler is made.
     """
-    chosen = embeddings_and_heads(model)
+    chosen = find_embeddings_and_head(model)
     groups = list(optimizer.param_groups)
     optimizer.param_groups.clear()
     for group in groups:
@@ -187,7 +188,7 @@ def scale_embeddings(optimizer: Optimizer, model: nn.Module, scale: float) -> No
             optimizer.add_param_group({**group, "params": inside, "lr": group["lr"] * scale})
 
 
-def _key(name: str) -> str:
+def _resolve_name(name: str) -> str:
     typed = str(name).lower()
     for key, row in OPTIMIZERS.items():
         if typed in (key, *row.aliases):
@@ -195,8 +196,8 @@ def _key(name: str) -> str:
     raise unknown_name("optimizer", name, names())
 
 
-def embeddings_and_heads(model: nn.Module) -> set[int]:
-    """The parameters that map tokens in and out: Muon's authors leave them to AdamW."""
+def find_embeddings_and_head(model: nn.Module) -> set[int]:
+    """Return the ``id`` of each parameter of the model's embeddings and output head."""
     from torch import nn
 
     head = getattr(model, "get_output_embeddings", lambda: None)()

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging import Averaging, State, build
-from hf_decentral.averaging.compressed import fed_back, remembered
+from hf_decentral.averaging.compressed import choco, deepsqueeze
 from hf_decentral.averaging.moniqua import moniqua
 from hf_decentral.averaging.powergossip import powergossip
 from hf_decentral.averaging.scalecom import scalecom
@@ -110,12 +110,12 @@ def apart(x: Array) -> float:
 
 
 def test_choco_without_loss_goes_gamma_of_the_way() -> None:
-    x, run = drawn(), Run(remembered(Dense(same), 0.6)).begin(np.zeros((WORKERS, SIZE)))
+    x, run = drawn(), Run(choco(Dense(same), 0.6)).begin(np.zeros((WORKERS, SIZE)))
     near(run(x), 0.4 * x + 0.6 * run.weights @ x)
 
 
 def test_choco_is_the_rule_of_the_paper() -> None:
-    x, run = drawn(), Run(remembered(Dense(largest_two), 0.2)).begin(np.zeros((WORKERS, SIZE)))
+    x, run = drawn(), Run(choco(Dense(largest_two), 0.2)).begin(np.zeros((WORKERS, SIZE)))
     copies, expected = np.zeros_like(x), x.copy()
     for step in range(20):
         update = 0.1 * drawn(step + 1)
@@ -127,7 +127,7 @@ def test_choco_is_the_rule_of_the_paper() -> None:
 
 
 def test_choco_comes_to_the_mean_and_keeps_it() -> None:
-    x, run = drawn(), Run(remembered(TopK(2 / SIZE), 0.12)).begin(np.zeros((WORKERS, SIZE)))
+    x, run = drawn(), Run(choco(TopK(2 / SIZE), 0.12)).begin(np.zeros((WORKERS, SIZE)))
     mean = x.mean(0)
     for _ in range(2500):
         x = run(x)
@@ -151,12 +151,12 @@ def test_choco_comes_together_with_any_codec(text: str) -> None:
 
 
 def test_deepsqueeze_without_loss_is_the_plain_average() -> None:
-    x, run = drawn(), Run(fed_back(Dense(same))).begin(np.zeros((WORKERS, SIZE)))
+    x, run = drawn(), Run(deepsqueeze(Dense(same))).begin(np.zeros((WORKERS, SIZE)))
     near(run(x), run.weights @ x)
 
 
 def test_deepsqueeze_is_the_rule_of_the_paper() -> None:
-    x, run = drawn(), Run(fed_back(Dense(largest_two), 0.3)).begin(np.zeros((WORKERS, SIZE)))
+    x, run = drawn(), Run(deepsqueeze(Dense(largest_two), 0.3)).begin(np.zeros((WORKERS, SIZE)))
     lost, expected = np.zeros_like(x), x.copy()
     for step in range(20):
         update = 0.1 * drawn(step + 1)
@@ -262,7 +262,7 @@ def test_moniqua_tells_what_is_no_number(bits: int, bad: float) -> None:
         ("moniqua(int8)", "Expected numbers"),
     ],
 )
-def test_moniqua_with_other_numbers_is_refused(text: str, told: str) -> None:
+def test_moniqua_refuses_invalid_arguments(text: str, told: str) -> None:
     with pytest.raises(SettingsError) as error:
         build(text)
     assert told in str(error.value)
@@ -342,7 +342,7 @@ def test_scalecom_counts_what_it_sends() -> None:
         ({"averaging": "scalecom(0.1, 2)"}, "beta=2"),
     ],
 )
-def test_scalecom_where_it_cannot_be_is_refused(how: dict[str, str], told: str) -> None:
+def test_scalecom_refuses_unsupported_settings(how: dict[str, str], told: str) -> None:
     p = torch.nn.Parameter(torch.ones(WORKERS, 3))
     how = {"topology": "complete", "order": "atc", "averaging": "scalecom"} | how
     with pytest.raises(SettingsError, match=told):
@@ -489,13 +489,13 @@ def test_powergossip_in_half_precision_is_computed_in_single() -> None:
 @pytest.mark.parametrize(
     ("topology", "averaging", "told"),
     [
-        ("one_peer_exponential", "powergossip", "hear each other with one weight"),
+        ("one_peer_exponential", "powergossip", "'one_peer_exponential'.*symmetric"),
         ("random_ring", "powergossip", "do not repeat"),
         ("ring", "powergossip(0)", "rank=0"),
         ("ring", "powergossip(1.5)", "at most 1 number"),
     ],
 )
-def test_powergossip_where_it_cannot_be_is_refused(topology: str, averaging: str, told: str) -> None:
+def test_powergossip_refuses_unsupported_settings(topology: str, averaging: str, told: str) -> None:
     p = torch.nn.Parameter(torch.ones(WORKERS, 3))
     with pytest.raises(SettingsError, match=told):
         decentralize(torch.optim.SGD([p], lr=0.1), topology, averaging=averaging, transport=Memory(WORKERS))
@@ -504,16 +504,16 @@ def test_powergossip_where_it_cannot_be_is_refused(topology: str, averaging: str
 # What is refused of codecs
 
 
-@pytest.mark.parametrize("method", [remembered, fed_back])
+@pytest.mark.parametrize("method", [choco, deepsqueeze])
 def test_a_codec_that_expands_is_refused(method: Callable[[Codec, float], Averaging]) -> None:
-    with pytest.raises(SettingsError, match="TopK was given, which makes 704 bytes of 400 bytes"):
+    with pytest.raises(SettingsError, match="TopK.*704 bytes.*400 bytes"):
         method(TopK(0.875), 0.1).prepare(torch.zeros(2, 100), (), [(0, (100,))], State())  # type: ignore[misc]
     method(TopK(0.5), 0.1).prepare(torch.zeros(2, 100), (), [(0, (100,))], State())  # type: ignore[misc]
     # Of few numbers a message is long only because it is filled up to whole blocks.
     method(Blockwise(8), 1.0).prepare(torch.zeros(2, 1), (), [(0, (1,))], State())  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("method", [remembered, fed_back])
+@pytest.mark.parametrize("method", [choco, deepsqueeze])
 def test_a_codec_that_may_lose_everything_is_refused(method: Callable[[Codec, float], Averaging]) -> None:
-    with pytest.raises(SettingsError, match="Blockwise was given for 500 parameters"):
+    with pytest.raises(SettingsError, match="Blockwise.*500 parameters"):
         method(Blockwise(2), 1.0).prepare(torch.zeros(2, 500), (), [(0, (500,))], State())  # type: ignore[misc]

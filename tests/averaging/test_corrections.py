@@ -13,7 +13,7 @@ from torch import Tensor
 from hf_decentral import decentralize, gossip
 from hf_decentral.averaging import State
 from hf_decentral.averaging import build as build_method
-from hf_decentral.averaging.d2 import growth
+from hf_decentral.averaging.d2 import compute_growth
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology
@@ -224,7 +224,7 @@ def test_growth_is_the_radius_of_two_steps(topology: str, workers: int) -> None:
     rest = (weights - 1 / workers).numpy()
     step = np.block([[2 * rest, -rest], [np.eye(workers), np.zeros((workers, workers))]])
     # Double roots are found to the root of the precision.
-    assert growth(weights) == pytest.approx(np.abs(np.linalg.eigvals(step)).max(), abs=1e-6)
+    assert compute_growth(weights) == pytest.approx(np.abs(np.linalg.eigvals(step)).max(), abs=1e-6)
 
 
 def test_growth_begins_at_minus_a_third() -> None:
@@ -238,9 +238,9 @@ def test_growth_begins_at_minus_a_third() -> None:
             torch.zeros(6, 6, dtype=torch.float64),
         )
 
-    assert growth(weights(0.34)) < 1
-    assert growth(weights(1 / 3)) == pytest.approx(1, abs=1e-9)
-    assert growth(weights(0.32)) > 1
+    assert compute_growth(weights(0.34)) < 1
+    assert compute_growth(weights(1 / 3)) == pytest.approx(1, abs=1e-9)
+    assert compute_growth(weights(0.32)) > 1
 
 
 # -- quasi-global momentum
@@ -479,7 +479,7 @@ def test_losses_of_other_workers_are_refused() -> None:
     for p in training.params:
         p.grad = torch.zeros_like(p)
     gossip(training.optimizer).loss = torch.zeros(3)
-    with pytest.raises(SettingsError, match="holds 3 numbers"):
+    with pytest.raises(SettingsError, match="holds 3 "):
         training.optimizer.step()
 
 
@@ -570,14 +570,14 @@ def made(
 @pytest.mark.parametrize(
     ("method", "topology", "told"),
     [
-        ("d2", "ring", "multiplies a difference between workers by 1.000.*\n.*\n.*'lazy\\(ring\\)'"),
+        ("d2", "ring", "1.000.*\n.*\n.*'lazy\\(ring\\)'"),
         ("d2", "one_peer_exponential", "whose rounds change"),
         ("d2", "every(2, lazy(ring))", "whose rounds change"),
         ("d2", "then(complete, 5, lazy(ring))", "whose rounds change"),
         ("d2", "above(0.1, lazy(ring))", "whose rounds change"),
         ("decentlam", "aer", "whose rounds change"),
         ("decentlam", "every(2, ring)", "whose rounds change"),
-        ("decentlam", "rounds(3, one_peer_exponential)", "hear whom they do not tell"),
+        ("decentlam", "rounds(3, one_peer_exponential)", "one_peer_exponential.*symmetric"),
     ],
 )
 def test_topologies_that_do_not_fit(method: str, topology: str, told: str) -> None:
@@ -597,12 +597,12 @@ def heavy_ball(params: Sequence[Tensor]) -> torch.optim.Optimizer:
 def test_optimizers_that_do_not_fit(method: str) -> None:
     order = "awc" if method == "dc_s3gd" else "atc"
     made(method, order=order)
-    with pytest.raises(SettingsError, match=f"'{method}' was given with optimizer Adam"):
+    with pytest.raises(SettingsError, match=f"'{method}'.*Adam"):
         made(method, order=order, kind=adam)
     if method == "dc_s3gd":
         made(method, order=order, kind=heavy_ball)
     else:
-        with pytest.raises(SettingsError, match=f"two multiply the step.\n.*'{method}\\(0.5\\)'"):
+        with pytest.raises(SettingsError, match=f"(?s)momentum=0.5.*'{method}\\(0.5\\)'"):
             made(method, order=order, kind=heavy_ball)
 
 

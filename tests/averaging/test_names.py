@@ -31,17 +31,17 @@ def test_a_codec_may_stand_in_deepsqueeze(text: str) -> None:
     [
         ("choco(0.5)", "a codec and at most 1 number in parentheses"),
         ("choco(int8, int4)", "Expected numbers"),
-        ("choco(int8, 0.5, 1)", "a codec and at most 1 number"),
+        ("choco(int8, 0.5, 1)", "at most 1 number"),
         ("choco(int8, 0)", "gamma"),
-        ("choco(int8, True)", "a codec and at most 1 number"),
+        ("choco(int8, True)", "at most 1 number"),
         ("choco(int7)", "Did you mean 'int8'"),
         ("choco(int8(3))", "nothing in parentheses"),
         ("choco(top_k(0))", "fraction=0"),
         ("choco(top_k(int8))", "Expected numbers"),
         ("choco(low_rank(1.5))", "at most 1"),
-        ("choco(codec=int8)", "a codec and at most 1"),
-        ("choco(deepsqueeze(int8))", "two methods would each remember"),
-        ("deepsqueeze(choco)", "two methods would each remember"),
+        ("choco(codec=int8)", "at most 1"),
+        ("choco(deepsqueeze(int8))", "place of a codec"),
+        ("deepsqueeze(choco)", "place of a codec"),
         ("choco(plain)", "Unknown codec 'plain'"),
         ("top_k(int8)", "Expected numbers"),
         ("push_sum(int8)", "weights of push-sum"),
@@ -60,7 +60,7 @@ def test_a_codec_may_stand_in_deepsqueeze(text: str) -> None:
         ("top_q(0.1)", "Did you mean 'top_k'"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(text: str, told: str) -> None:
+def test_invalid_expressions_are_refused(text: str, told: str) -> None:
     with pytest.raises(SettingsError) as error:
         build(text)
     assert told in str(error.value)

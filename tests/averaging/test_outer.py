@@ -369,6 +369,6 @@ def test_slowmo_bears_a_rate_of_zero() -> None:
         ("push_sum", {"delay": 2}, "Expected delay=0"),
     ],
 )
-def test_what_cannot_be_composed(averaging: str, how: dict[str, Any], told: str) -> None:
+def test_incompatible_settings_are_refused(averaging: str, how: dict[str, Any], told: str) -> None:
     with pytest.raises(SettingsError, match=told):
         engine(1, averaging=averaging, **how)

@@ -151,7 +151,7 @@ def test_a_codec_beside_the_algorithm_is_short_for_its_method(name):
     ("method", "message"),
     [
         ("diloco(top_k)", "use 'sparseloco'"),
-        ("diloco(int4, int8)", "at most one of the codecs"),
+        ("diloco(int4, int8)", r"diloco\(int4, int8\)"),
         ("diloco(int4, 0)", "rate=0"),
         ("sparseloco(0)", "density=0"),
         ("sparseloco(0.1, 0)", "rate=0"),

@@ -10,7 +10,7 @@ from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import TABLE, build
-from hf_decentral.simulator import events
+from hf_decentral.simulator.event_rules import parse_rule
 
 
 @pytest.mark.parametrize("name", TABLE)
@@ -18,7 +18,7 @@ def test_its_parts_exist(name: str) -> None:
     algorithm = build(name)
     assert table.list_settings(algorithm.optimizer) >= set(algorithm.settings)
     by_events = algorithm.alone and algorithm.averaging != "plain"
-    (events.read if by_events else averaging.build)(algorithm.averaging)
+    (parse_rule if by_events else averaging.build)(algorithm.averaging)
     topology.build(algorithm.rounds("ring"), 8)
     assert algorithm.summary
     assert "arXiv" in algorithm.source
@@ -64,5 +64,5 @@ def test_an_algorithm_stays_what_it_is() -> None:
 def test_pairs_without_a_global_step_have_one_way_to_average() -> None:
     assert build("ad_psgd").using("atc", "plain") == build("ad_psgd")
     for given in ({"order": "awc"}, {"averaging": "int8"}):
-        with pytest.raises(SettingsError, match="meet in pairs"):
+        with pytest.raises(SettingsError, match=f"{next(iter(given))}=.*'ad_psgd'"):
             build("ad_psgd").using(**given)
