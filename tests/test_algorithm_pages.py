@@ -82,7 +82,7 @@ def test_a_page_names_the_parts_and_the_source(name: str):
 def test_a_page_is_short_and_its_links_lead_somewhere(name: str):
     text = page(name)
     assert 25 <= len(text.splitlines()) <= 55
-    for part in ("Keeps and sends", "When it pays", "When it fails", "Defaults"):
+    for part in ("Keeps and sends", "When it helps", "When it fails", "Defaults"):
         assert f"\n**{part}.** " in text
     assert f"](curves/{name}.png)" in text
     for target in re.findall(r"\]\(([\w.]+\.md)\)", text + INDEX):
@@ -174,8 +174,8 @@ def test_the_simulations_of_a_page_can_be_run(name: str, tmp_path: Path):
     import typer
 
     from hf_decentral.cli.app import build_app
-    from hf_decentral.cli.runs import Runner, Store
     from hf_decentral.cli.simulate import Simulate
+    from hf_decentral.simulator.sweep import RunStore, SweepRunner
 
     verbs = typer.main.get_command(build_app()).commands  # type: ignore[attr-defined]
     simulated = []
@@ -185,14 +185,14 @@ def test_the_simulations_of_a_page_can_be_run(name: str, tmp_path: Path):
             continue
         settings = replace(Simulate(**context.params), steps=2, output_dir=tmp_path)
         settings.check()
-        runs, refused = Runner(settings, Store(tmp_path)).run()
+        runs, refused = SweepRunner(settings, RunStore(tmp_path)).run()
         assert runs and not refused
         simulated += [item["algorithm"] for item in runs]
     assert {row for row in TABLE if PAGE_OF[row] == name} <= {*simulated}
 
 
 @pytest.mark.parametrize("name", sorted({PAGE_OF[name] for name in REAL} | TECHNIQUES))
-def test_the_flags_for_the_trainer_can_be_meant(name: str, tmp_path: Path):
+def test_the_trainer_flags_of_a_page_are_valid(name: str, tmp_path: Path):
     from transformers import HfArgumentParser
 
     from hf_decentral.config.sources import resolve_settings
@@ -318,7 +318,7 @@ def test_what_is_refused(call: str):
         eval(call, spaces)
 
 
-def test_one_of_your_own_runs(capsys: pytest.CaptureFixture[str]):
+def test_the_custom_method_example_runs(capsys: pytest.CaptureFixture[str]):
     spaces: dict[str, Any] = {}
     try:
         exec("\n".join(blocks(INDEX, "python")[1:]), spaces)
