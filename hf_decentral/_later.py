@@ -1,4 +1,4 @@
-"""Names of a package without the imports behind them, which take seconds."""
+"""Lazy imports for a package's ``__init__``, since importing torch or transformers takes seconds."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from typing import Any
 
 
 def later(package: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
-    """The ``__getattr__`` of a package.
+    """Return a module-level ``__getattr__`` that imports each name on first access.
 
     Args:
-        package: its ``__name__``.
-        homes: the module inside it that has a name, by that name; empty: the name is a module itself.
+        package: the package's ``__name__``.
+        homes: maps each name to the submodule that defines it, or to "" if the name is a submodule itself.
     """
 
-    def find(name: str) -> Any:
+    def import_name(name: str) -> Any:
         if name not in homes:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         if not homes[name]:
             return import_module(f"{package}.{name}")
         return getattr(import_module(f"{package}.{homes[name]}"), name)
 
-    return find
+    return import_name

@@ -1,14 +1,16 @@
-"""The tree of errors, and the messages that several rooms share.
+"""The package's exceptions, and factories for the errors that several modules raise.
+
+Every message has three lines: what was given, what was expected, and what to do.
 
 DecentralizedError
-├── SettingsError     (ValueError)    a setting that is wrong or unknown
+├── SettingsError     (ValueError)    an invalid or unknown setting
 ├── TopologyError     (ValueError)    a topology that these workers cannot form
 ├── DataError         (ValueError)    a dataset that cannot be trained on
 ├── MismatchError     (RuntimeError)  workers that disagree
-├── ParameterError    (RuntimeError)  parameters used in a way that would lose numbers
-├── PeerLost          (RuntimeError)  a worker that no longer answers
-│   └── LeftBehind                    a host without which the run has continued
-├── LaunchError       (RuntimeError)  a run that was started in a way that cannot work
+├── ParameterError    (RuntimeError)  parameters used in a way that would silently lose updates
+├── PeerLost          (RuntimeError)  a worker that no longer responds
+│   └── LeftBehind                    the run has continued without this host
+├── LaunchError       (RuntimeError)  a run that was launched in a way that cannot work
 └── CheckpointError   (RuntimeError)  a checkpoint that cannot be written or read
 """
 
@@ -22,13 +24,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-_BETWEEN = "\n  "
-# A message lists all names of a table up to this many; of a longer one only the nearest few.
-_MANY, _NEAR = 20, 5
+_PART_SEPARATOR = "\n  "
+# With more known names than this, a message lists only the closest matches.
+_MAX_LISTED_NAMES, _MAX_SUGGESTIONS = 20, 5
 
 
 class DecentralizedError(Exception):
-    """Base of every error that this package raises on purpose.
+    """Base class of all errors that this package raises on purpose.
 
     Args:
         given: what was given or happened.
@@ -37,19 +39,19 @@ class DecentralizedError(Exception):
     """
 
     def __init__(self, given: str, expected: str, advice: str) -> None:
-        super().__init__(_BETWEEN.join(map(_sentence, (given, expected, advice))))
+        super().__init__(_PART_SEPARATOR.join(map(_format_sentence, (given, expected, advice))))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy has the finished text, and is not made of its parts again."""
+        """Pickle the formatted message, since ``__init__`` needs the three parts and they are not kept."""
         return _finished, (type(self), str(self)), self.__dict__
 
 
 class SettingsError(DecentralizedError, ValueError):
-    """A wrong setting: a misspelt name, a number out of range."""
+    """An invalid setting, such as a misspelt name or a number out of range."""
 
 
 class TopologyError(DecentralizedError, ValueError):
-    """A topology that the workers and hosts at hand cannot form."""
+    """A topology that cannot be built for the given workers and hosts."""
 
 
 class DataError(DecentralizedError, ValueError):
@@ -57,19 +59,19 @@ class DataError(DecentralizedError, ValueError):
 
 
 class MismatchError(DecentralizedError, RuntimeError):
-    """Workers that disagree on the model, the topology or the settings."""
+    """Raised when workers disagree on the model, the topology or the settings."""
 
 
 class ParameterError(DecentralizedError, RuntimeError):
-    """Parameters or an optimizer used in a way that would silently lose an exchange."""
+    """Parameters or an optimizer are used in a way that would silently discard the averaged weights."""
 
 
 class PeerLost(DecentralizedError, RuntimeError):
-    """A worker that sent nothing within the deadline, or whose connection broke.
+    """Raised when another worker sends nothing within the timeout, or its connection breaks.
 
     Attributes:
         workers: the workers that were lost, as far as known.
-        round: number of the round that was waited for.
+        round: the index of the round that this worker was waiting for.
     """
 
     def __init__(self, given: str, expected: str, advice: str, workers: tuple[int, ...], round: int) -> None:
@@ -83,7 +85,7 @@ class LeftBehind(PeerLost):
 
 
 class LaunchError(DecentralizedError, RuntimeError):
-    """A run that was started in a way that cannot work."""
+    """The run was launched in a way that cannot work."""
 
 
 class CheckpointError(DecentralizedError, RuntimeError):
@@ -91,91 +93,91 @@ class CheckpointError(DecentralizedError, RuntimeError):
 
 
 def _finished(kind: type[DecentralizedError], text: str) -> DecentralizedError:
-    """An error made of its finished text."""
+    """Rebuild an error from its formatted message, without calling ``__init__``."""
     error = kind.__new__(kind)
     error.args = (text,)
     return error
 
 
 def get_expectation(error: DecentralizedError) -> str:
-    """What was expected, for a table that already shows what was given."""
-    return str(error).split(_BETWEEN)[1]
+    """Return the second line of an error's message, which says what was expected."""
+    return str(error).split(_PART_SEPARATOR)[1]
 
 
-def _sentence(part: str) -> str:
-    """Begin with a capital, or with a name out of code as it is (``lr=0``); end with a full stop."""
+def _format_sentence(part: str) -> str:
+    """Capitalize a part of a message, unless it starts with code such as ``lr=0``, and add a full stop."""
     first = part.split(maxsplit=1)[0] if part.strip() else ""
     begun = part[0].upper() + part[1:] if first.rstrip(".,;:?").isalpha() else part
     return begun if begun.endswith("?") else f"{begun.rstrip('.')}."
 
 
 def unknown_name(kind: str, given: object, known: Iterable[str]) -> SettingsError:
-    """A name that is in no table; the nearest known one is offered, and of a long table only the near ones.
+    """Return the error for an unknown name. It lists the known names and suggests the closest one.
 
     Args:
-        kind: what the name should have named, for example ``"topology"``.
+        kind: the kind of thing that was looked up, for example ``"topology"``.
         given: what was typed.
         known: the names that exist.
     """
     names = sorted(known)
     folded = {name.lower(): name for name in names}
-    near = difflib.get_close_matches(str(given).lower(), folded, n=_NEAR, cutoff=0.5)
+    near = difflib.get_close_matches(str(given).lower(), folded, n=_MAX_SUGGESTIONS, cutoff=0.5)
     shown = ", ".join(names)
-    if near and len(names) > _MANY:
+    if near and len(names) > _MAX_LISTED_NAMES:
         shown = f"{len(names)} names, among them {', '.join(folded[name] for name in near)}"
     advice = f"did you mean {folded[near[0]]!r}?" if near else "choose one of them"
     return SettingsError(f"unknown {kind} {given!r}", f"known are {shown}", advice)
 
 
 def out_of_range(name: str, given: object, expected: str, advice: str) -> SettingsError:
-    """A number that no run can use; ``expected`` says which it could be."""
+    """Return the error for an invalid value of setting ``name``; ``expected`` describes the valid ones."""
     return SettingsError(f"{name}={given!r} was given", f"expected {expected}", advice)
 
 
 @contextmanager
 def no_traceback() -> Iterator[None]:
-    """End the process with an error of this package as its words alone, and the worker's number.
+    """Turn a `DecentralizedError` into an exit with its message and the worker's rank, without a traceback.
 
-    Where several workers end with the same words, one tells them, and the others say which one. Other errors
-    keep their traceback. The exit code is 1, and 130 after Ctrl-C, as shells expect.
+    If several workers raise the same message, one prints it and the others refer to that worker. Other
+    exceptions keep their traceback. The exit code is 1, or 130 after Ctrl-C, as shells expect.
     """
     try:
         yield
     except DecentralizedError as error:
         sys.last_value = error  # as for an uncaught error: exit handlers can tell that the run failed
-        me = os.environ.get("RANK", "0")
-        teller = _first_with(str(error), me)
-        words = str(error) if teller == me else f"the same as worker {teller}"
-        sys.exit(f"{type(error).__name__} (worker {me}): {words}")
+        rank = os.environ.get("RANK", "0")
+        reporter = _elect_reporter(str(error), rank)
+        message = str(error) if reporter == rank else f"the same as worker {reporter}"
+        sys.exit(f"{type(error).__name__} (worker {rank}): {message}")
     except KeyboardInterrupt:
         sys.exit(130)
 
 
-def _first_with(words: str, me: str) -> str:
-    """The first worker that ends with these words; this one, where the workers are not joined."""
+def _elect_reporter(message: str, rank: str) -> str:
+    """Return the rank that raised this message first, or ``rank`` itself if there is no process group."""
     distributed = sys.modules.get("torch.distributed")  # not imported for an error of the command line
     if distributed is None or not distributed.is_available() or not distributed.is_initialized():
-        return me
-    with suppress(RuntimeError):  # the store has ended with its host
+        return rank
+    with suppress(RuntimeError):  # the process that hosts the store may have exited
         store = distributed.distributed_c10d._get_default_store()
-        return str(store.compare_set(f"hf_decentral/last words/{words}", "", me).decode())
-    return me
+        return str(store.compare_set(f"hf_decentral/last words/{message}", "", rank).decode())
+    return rank
 
 
 def no_period(algorithm: str | None, rounds: str, period: int, own: bool = False) -> SettingsError:
-    """A period for rounds that have none.
+    """Return the error for a ``period`` that was given with an algorithm that has none.
 
     Args:
-        algorithm: its name, if one was given.
-        rounds: the topology.
-        period: what was given.
-        own: whether the algorithm brings that topology, so that nobody can write another one.
+        algorithm: the algorithm's name, if one was given.
+        rounds: the name of the topology.
+        period: the value that was given.
+        own: whether the algorithm fixes the topology, so that the user cannot choose another.
     """
     whose = f"algorithm={algorithm!r}" if algorithm else "no algorithm"
     advice = (
         f"leave it out: this algorithm always averages on {rounds!r}"
         if own
-        else f"write topology='every({period}, {rounds})' for a round in every so many steps"
+        else f"write topology='every({period}, {rounds})' to average every {period} steps"
     )
     return SettingsError(
         f"period={period} was given with {whose}",
@@ -185,14 +187,14 @@ def no_period(algorithm: str | None, rounds: str, period: int, own: bool = False
 
 
 def not_writable(path: Path, cause: str) -> SettingsError:
-    """A result that could not be written."""
+    """Return the error for an output file that cannot be written."""
     return SettingsError(
-        f"{str(path)!r} cannot be written ({cause})", "expected a file that can be made", "name another"
+        f"{str(path)!r} cannot be written ({cause})", "expected a writable file path", "choose another path"
     )
 
 
 def wrong_checkpoint(saved: str, expected: str) -> MismatchError:
-    """The state of a run with other settings."""
+    """Return the error for an optimizer state that was saved with other settings than this run's."""
     return MismatchError(
         f"the optimizer state comes from a run with {saved}",
         f"this run has {expected}",
@@ -200,35 +202,35 @@ def wrong_checkpoint(saved: str, expected: str) -> MismatchError:
     )
 
 
-def refer_to_worker(teller: int, error: DecentralizedError) -> None:
-    """Shorten an error that several workers have to what happened, and the worker that tells the rest."""
-    error.args = (f"{str(error).splitlines()[0]} The error of worker {teller} says what to do.",)
+def refer_to_worker(reporter: int, error: DecentralizedError) -> None:
+    """Shorten an error that several workers share to its first line and a pointer to worker ``reporter``."""
+    error.args = (f"{str(error).splitlines()[0]} The error of worker {reporter} says what to do.",)
 
 
 def format_by_worker(problems: dict[int, str]) -> str:
-    """What each worker says, in one line."""
+    """Join the workers' messages into one line: ``worker 0: ...; worker 1: ...``."""
     return "; ".join(f"worker {worker}: {text}" for worker, text in sorted(problems.items()))
 
 
 def workers_disagree(subject: str, majority: str, others: dict[int, str]) -> MismatchError:
-    """Workers that came with different models or settings.
+    """Return the error for workers that were started with different models or settings.
 
     Args:
         subject: what they disagree on.
-        majority: what most of them have.
-        others: what each of the others has instead.
+        majority: the value on most workers.
+        others: the differing values, by rank.
     """
     differing = "; ".join(f"worker {worker} has {what}" for worker, what in sorted(others.items()))
     return MismatchError(
         f"the workers disagree on {subject}: {differing}",
-        f"all workers have what the others have, {majority}",
+        f"expected {majority}, as on the other workers",
         "start every worker with the same code, the same data, the same model configuration and the same "
         "settings",
     )
 
 
 def missing_flag(flag: str, why: str) -> SettingsError:
-    """Something without which nothing can be predicted."""
+    """Return the error for a missing flag that the planner needs for its prediction."""
     return SettingsError(
         f"no {flag} was given",
         f"it is needed {why}",
@@ -237,9 +239,9 @@ def missing_flag(flag: str, why: str) -> SettingsError:
 
 
 def nobody_left(workers: int) -> TopologyError:
-    """Every worker was taken out of a topology."""
+    """Return the error for a topology from which every worker was removed."""
     return TopologyError(
-        f"all {workers} workers were taken out",
-        "at least one worker goes on",
+        f"all {workers} workers were removed",
+        "expected at least one remaining worker",
         "name fewer workers in without(dead, topology)",
     )

@@ -30,7 +30,7 @@ _TOO_DEEP = f"it is nested deeper than the limit of {MAX_DEPTH} levels"
 
 
 class ConfigLoader(yaml.SafeLoader):
-    """Also reads ``1e-5`` as a number, as JSON and YAML 1.2 do."""
+    """A safe YAML loader that also reads ``1e-5`` as a number, as JSON and YAML 1.2 do."""
 
 
 ConfigLoader.add_implicit_resolver(
@@ -39,11 +39,19 @@ ConfigLoader.add_implicit_resolver(
 
 
 def read_config(path: Path, warn: Callable[[str], None] = logger.warning) -> dict[str, Any]:
-    """Return the mapping in a YAML or JSON file; ``warn`` is told of repeated keys.
+    """Return the mapping in a YAML or JSON file, and call ``warn`` for each duplicate key.
 
     Raises:
         ValueError: the file cannot be used. The text says why, for the caller's own error.
     """
+    content = read_config_value(path, warn)
+    if not isinstance(content, dict):
+        raise ValueError("it is empty" if content is None else f"it holds a {type(content).__name__}")
+    return content
+
+
+def read_config_value(path: Path, warn: Callable[[str], None] = logger.warning) -> Any:
+    """Read a file as `read_config` does, but accept any top-level value, such as a list."""
     text = read_text(path)
     repeated: list[str] = []
 
@@ -58,15 +66,13 @@ def read_config(path: Path, warn: Callable[[str], None] = logger.warning) -> dic
     except ValueError:
         try:
             # Not ConfigLoader: run folders record a recipe's 6e-4 as that text, and are compared by it.
-            content = yaml.SafeLoader("").construct_document(_compose(text, yaml.SafeLoader, path, warn))
+            content = yaml.SafeLoader("").construct_document(_compose_yaml(text, yaml.SafeLoader, path, warn))
         except (yaml.YAMLError, LookupError, AttributeError) as error:  # the last two: `!!bool maybe`
             raise ValueError(f"no valid YAML: {' '.join(str(error).split())}") from error
     else:
         _list_values(content)
         for message in repeated:
             warn(message)
-    if not isinstance(content, dict):
-        raise ValueError("it is empty" if content is None else f"it holds a {type(content).__name__}")
     return content
 
 
@@ -76,7 +82,7 @@ def read_config_nodes(path: Path, warn: Callable[[str], None] = logger.warning) 
     with suppress(ValueError, RecursionError):
         json.loads(text)
         text = text.replace("\t", " ")  # YAML rejects tabs, which in valid JSON are only ever spacing
-    return _compose(text, ConfigLoader, path, warn)
+    return _compose_yaml(text, ConfigLoader, path, warn)
 
 
 def read_text(path: Path) -> str:
@@ -98,7 +104,10 @@ def read_text(path: Path) -> str:
         raise ValueError(f"it is not UTF-8 text ({error.reason} at byte {error.start})") from error
 
 
-def _compose(text: str, loader: type[yaml.SafeLoader], path: Path, warn: Callable[[str], None]) -> yaml.Node:
+def _compose_yaml(
+    text: str, loader: type[yaml.SafeLoader], path: Path, warn: Callable[[str], None]
+) -> yaml.Node:
+    """Parse YAML into its node tree, enforce the size limits, and warn about duplicate keys."""
     try:
         root: yaml.Node | None = yaml.compose(text, loader)
     except RecursionError:
@@ -154,8 +163,8 @@ def _describe_repeats(path: Path, keys: Iterable[str]) -> list[str]:
 
 
 def make_console(width: int = 160) -> Console:
-    """Where a table goes: the terminal, or at least so many characters a line in a file."""
-    from rich.console import Console  # here: a training run writes files but prints no table
+    """Return a rich console for tables. Outside a terminal it is at least ``width`` columns wide."""
+    from rich.console import Console  # imported late: training needs this module, but not rich
 
     console = Console(highlight=False)
     return console if console.is_terminal else Console(width=max(width, console.width), highlight=False)
@@ -169,7 +178,7 @@ def manual_page(name: str) -> Path:
 
 
 def to_jsonable(value: Any) -> Any:
-    """A result as JSON has it: a number that is not finite becomes null, since JSON knows none."""
+    """Return a copy of nested containers with NaN and infinity replaced by None, since JSON has neither."""
     if isinstance(value, Mapping):
         return {name: to_jsonable(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
@@ -178,7 +187,7 @@ def to_jsonable(value: Any) -> Any:
 
 
 def write_json(path: Path | None, content: Mapping[str, Any]) -> None:
-    """Write a result as JSON, as :func:`write_text` does; without a path do nothing.
+    """Write a mapping as JSON, atomically. Do nothing if ``path`` is None.
 
     Raises:
         SettingsError: the file cannot be written.
@@ -188,14 +197,14 @@ def write_json(path: Path | None, content: Mapping[str, Any]) -> None:
 
 
 def write_text(path: Path, text: str) -> None:
-    """Write a text, whole or not at all, and make its folder if needed.
+    """Write a text file atomically, and create its folder if needed.
 
-    Devices and pipes are written to, and links are followed; none of them is replaced.
+    Devices and pipes are written to directly, and symbolic links are followed; none of them is replaced.
 
     Raises:
         SettingsError: the file cannot be written.
     """
-    aside: Path | None = None
+    temporary: Path | None = None
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path = path.resolve()
@@ -203,23 +212,19 @@ def write_text(path: Path, text: str) -> None:
             path.write_text(text, encoding="utf-8")
             return
         # Hosts that share the folder may write at the same time.
-        aside = path.with_name(f"{path.name}.{socket.gethostname()}.{os.getpid()}.part")
-        aside.write_text(text, encoding="utf-8")
-        os.replace(aside, path)
+        temporary = path.with_name(f"{path.name}.{socket.gethostname()}.{os.getpid()}.part")
+        temporary.write_text(text, encoding="utf-8")
+        os.replace(temporary, path)
     except OSError as error:
         raise not_writable(path, str(error)) from error
     finally:
-        if aside is not None:
+        if temporary is not None:
             with suppress(OSError):
-                aside.unlink(missing_ok=True)
+                temporary.unlink(missing_ok=True)
 
 
 def check_writable(path: Path) -> None:
-    """Check before a long run that its result can be written.
-
-    Raises:
-        SettingsError: it cannot.
-    """
+    """Raise a SettingsError if ``path`` cannot be written. Call it before a long run."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         if path.is_dir():

@@ -1,6 +1,6 @@
 """Parse addresses, hold the default deadlines, and find the interface that reaches the other hosts.
 
-Left alone, gloo binds to the address of the host's name, which Debian and Ubuntu resolve to loopback, and
+By default, gloo binds to the address of the host's name, which Debian and Ubuntu resolve to loopback, and
 NCCL takes the first interface that it finds.
 """
 
@@ -24,7 +24,7 @@ COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, JOIN_TIMEOUT = 600.0, 60.0, 1800.0  # sec
 
 
 def split_address(address: str, name: str = "lighthouse") -> tuple[str, int]:
-    """Return host and port, or raise a SettingsError for the setting of that name."""
+    """Split ``HOST[:PORT]`` into host and port, or raise a SettingsError for the setting ``name``."""
     try:
         url = urlsplit("//" + address.removeprefix("http://").rstrip("/"))
         if url.hostname and not url.path and " " not in address:
@@ -39,14 +39,14 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _parse(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def _parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     parsed = ipaddress.ip_address(address.partition("%")[0])
     return getattr(parsed, "ipv4_mapped", None) or parsed
 
 
 def is_loopback(address: str) -> bool:
     """Return whether a numeric address is one that only this host can reach."""
-    return _parse(address).is_loopback
+    return _parse_ip(address).is_loopback
 
 
 def source_address(host: str) -> str:
@@ -59,20 +59,20 @@ def source_address(host: str) -> str:
     family, kind, _, _, target = candidates[0]  # IPv4 first
     with socket.socket(family, kind) as probe:
         probe.connect(target)
-        return str(_parse(probe.getsockname()[0]))
+        return str(_parse_ip(probe.getsockname()[0]))
 
 
-def interface_of(address: str) -> str | None:
+def find_interface(address: str) -> str | None:
     """Return the name of the interface that has this numeric address, if there is one."""
-    wanted = _parse(address)
+    wanted = _parse_ip(address)
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:
-            if entry.family in (socket.AF_INET, socket.AF_INET6) and _parse(entry.address) == wanted:
+            if entry.family in (socket.AF_INET, socket.AF_INET6) and _parse_ip(entry.address) == wanted:
                 return str(name)
     return "lo" if wanted.is_loopback else None
 
 
-def interface_variables(interface: str) -> dict[str, str]:
+def make_interface_variables(interface: str) -> dict[str, str]:
     """Return the environment variables that bind gloo and NCCL to an interface."""
     # Without "=" NCCL matches a prefix: eth1 would also select eth10.
     return dict(zip(INTERFACE_VARIABLES, (interface, f"={interface}"), strict=True))
@@ -99,23 +99,23 @@ def gloo_binds_loopback() -> bool:
 def choose_interface() -> None:
     """Bind gloo and NCCL to the interface that leads to the first host, in a worker of several hosts.
 
-    An interface that the user has named stays, and also serves the other backend if it is a single one.
+    An interface that the user has set is kept. If it is a single one, the other backend uses it too.
     """
     one_host = os.environ.get("WORLD_SIZE", "1") in ("1", os.environ.get("LOCAL_WORLD_SIZE"))
     if one_host or not os.environ.get("MASTER_ADDR"):
         return
     named = {name: os.environ.get(name) for name in INTERFACE_VARIABLES}
-    named["NCCL_SOCKET_IFNAME"] = named["NCCL_SOCKET_IFNAME"] or nccl_conf_interface()
+    named["NCCL_SOCKET_IFNAME"] = named["NCCL_SOCKET_IFNAME"] or read_nccl_conf_interface()
     if all(named.values()):
         return
     given = next(filter(None, named.values()), "").removeprefix("=")
-    interface = given if given in psutil.net_if_addrs() else _interface_to(os.environ["MASTER_ADDR"])
+    interface = given if given in psutil.net_if_addrs() else _find_interface_to(os.environ["MASTER_ADDR"])
     if interface not in (None, "lo"):
-        os.environ.update({k: v for k, v in interface_variables(str(interface)).items() if not named[k]})
+        os.environ.update({k: v for k, v in make_interface_variables(str(interface)).items() if not named[k]})
 
 
-def nccl_conf_interface() -> str | None:
-    """Return the interface in NCCL's own files, which the environment would override."""
+def read_nccl_conf_interface() -> str | None:
+    """Return the interface that NCCL's configuration files set, if any. The environment overrides it."""
     for path in (os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf"), "/etc/nccl.conf"):
         with suppress(OSError):
             if found := re.search(r"^NCCL_SOCKET_IFNAME=(\S+)", Path(path).read_text(errors="replace"), re.M):
@@ -123,20 +123,20 @@ def nccl_conf_interface() -> str | None:
     return None
 
 
-def _interface_to(first_host: str) -> str | None:
+def _find_interface_to(first_host: str) -> str | None:
     with suppress(OSError, psutil.Error):  # torch reports a host that it cannot reach
         address = source_address(first_host)
         if not is_loopback(address):
-            return interface_of(address)
+            return find_interface(address)
         # This is the first host, under a name that resolves to loopback.
         if "TORCHELASTIC_RUN_ID" not in os.environ:
-            return None if first_host in ("localhost", "127.0.0.1", "::1") else _default_interface()
-        if reached_at := _launcher_address():
-            return interface_of(reached_at)
+            return None if first_host in ("localhost", "127.0.0.1", "::1") else _find_default_interface()
+        if reached_at := _find_launcher_address():
+            return find_interface(reached_at)
     return None
 
 
-def _launcher_address() -> str | None:
+def _find_launcher_address() -> str | None:
     """Return the address at which the other hosts' launchers are connected to ours, the parent process."""
     for parent in psutil.Process().parents():
         # psutil 6 renamed the method.
@@ -144,13 +144,13 @@ def _launcher_address() -> str | None:
         remote = [found for found in connections if found.raddr and not is_loopback(found.laddr.ip)]
         if remote:
             remote.sort(key=lambda found: str(found.laddr.port) != os.environ.get("MASTER_PORT"))
-            return str(_parse(remote[0].laddr.ip))
+            return str(_parse_ip(remote[0].laddr.ip))
         if connections:
             break  # all hosts are on this machine
     return None
 
 
-def _default_interface() -> str | None:
+def _find_default_interface() -> str | None:
     """Return the interface of the widest route, which is the default route if there is one."""
     routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
     widest = min(routes, key=lambda route: (int(route[7], 16).bit_count(), int(route[6])), default=None)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 SWITCH = "HF_DECENTRAL_AUTORUN"
 _MARKER = "HF_DECENTRAL_RUNNING"
-# Both are loose on purpose: a misspelt name must reach the reader of settings, which reports it.
+# Both patterns are loose on purpose: a misspelt name must reach the settings parser, which reports it.
 _VARIABLE = re.compile("DECENTRAL_(?:TOP|AV|ALG|LIGH|OPTIM)")
 _SETTING = re.compile(
     r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|lighth)[\w-]*[\"']?\s*:",
@@ -37,7 +37,7 @@ ACCELERATE_SWITCHES = frozenset(
 
 
 class Command(NamedTuple):
-    """The arguments of a Python interpreter that runs a script or a module."""
+    """The parsed command line of a Python interpreter that runs a script or a module."""
 
     flags: list[str]
     is_module: bool
@@ -69,7 +69,7 @@ def parse_command(words: Sequence[str]) -> Command | None:
 
 
 def launcher_config() -> Path | None:
-    """Return the file with which ``accelerate launch`` started this process, or the user's default one.
+    """Return the config file of the ``accelerate launch`` that started this process, or the default one.
 
     The launcher does not pass the name on, but it is a parent of every worker that it starts (not with
     mpirun, SLURM or a notebook; ``DECENTRAL_CONFIG=file`` works everywhere).
@@ -109,7 +109,7 @@ def _launcher_flags(words: Sequence[str]) -> list[str] | None:
 
 
 def _config_of(flags: Sequence[str], folder: Path) -> Path | None:
-    """Return the launcher's ``--config_file``, or the default one. A script may have its own."""
+    """Return the launcher's ``--config_file``, or the default file. The script's own flags are ignored."""
     given, words = None, iter(flags)
     for word in words:
         if not word.startswith("-"):
@@ -133,24 +133,24 @@ def _config_of(flags: Sequence[str], folder: Path) -> Path | None:
 
 
 def mark_running() -> None:
-    """Keep the hook out of the processes that this worker starts, unless they are other workers."""
-    os.environ[_MARKER] = _worker_id()
+    """Mark this worker as redirected, so that the hook skips its child processes unless they are workers."""
+    os.environ[_MARKER] = _get_worker_id()
 
 
-def _worker_id() -> str:
+def _get_worker_id() -> str:
     return f"{os.environ.get('LOCAL_RANK', '0')}:{os.environ.get('TORCHELASTIC_ERROR_FILE', '')}"
 
 
 def _read_text(path: str) -> str | None:
-    """Return a regular file's text well enough to search it, in UTF-8 or UTF-16."""
+    """Return the ASCII characters of a UTF-8 or UTF-16 file, for searching; None if it is unreadable."""
     with suppress(OSError):
         if Path(path).is_file():  # reading a pipe would take its content from the worker
             return Path(path).read_bytes().replace(b"\0", b"").decode("ascii", errors="ignore")
     return None
 
 
-def _names_settings() -> bool:
-    """Return whether this is a worker, and its environment or a file says how to synchronize."""
+def _has_decentral_settings() -> bool:
+    """Return whether this process is a worker whose environment or config file has decentralized settings."""
     ranked, by_accelerate = "LOCAL_RANK" in os.environ, "ACCELERATE_MIXED_PRECISION" in os.environ
     # A single process of `accelerate launch` has no rank.
     if not ranked and not any(_launcher_flags(words) is not None for words, _ in _parents()[:1]):
@@ -168,24 +168,24 @@ def _uses_package(command: Command) -> bool:
     return bool(_OWN_IMPORT.search(source) and _OWN_SETUP.search(source))
 
 
-def _started_by_itself(command: Command) -> bool:
-    """Return whether worker 0 started this one, as in Lightning, and therefore ran without the hook."""
+def _is_spawned_by_script(command: Command) -> bool:
+    """Return whether the script spawned this worker, as Lightning does. Worker 0 then had no hook."""
     parents = [] if "TORCHELASTIC_RUN_ID" in os.environ else _parents()
     first = parse_command(parents[0][0][1:]) if parents else None
     return first is not None and Path(first.program).name == Path(command.program).name
 
 
 def redirect(words: Sequence[str]) -> list[str] | None:
-    """Return the interpreter's arguments for a start through ``hf_decentral.run``; None: leave it alone."""
+    """Return the interpreter arguments that restart this process through ``hf_decentral.run``, or None."""
     if os.environ.get(SWITCH, "").lower() in ("0", "false", "no", "off"):
         return None
     command = parse_command(words)
     if command is None or _NOT_TRAINING.match(Path(command.program).name):
         return None
-    if os.environ.get(_MARKER) == _worker_id() or not _names_settings() or _uses_package(command):
+    if os.environ.get(_MARKER) == _get_worker_id() or not _has_decentral_settings() or _uses_package(command):
         return None
     named = [*["-m"] * command.is_module, command.program]
-    if _started_by_itself(command):
+    if _is_spawned_by_script(command):
         sys.stderr.write(
             "hf_decentral: the DECENTRAL_* settings are not used, since the script starts its own workers. "
             f"Start it with `python -m hf_decentral.run {' '.join(named)}`.\n"

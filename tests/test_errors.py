@@ -1,4 +1,4 @@
-"""What an error says, how it travels, and how a program ends with it."""
+"""Error messages have three parts, survive pickling, and end a program without a traceback."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CLASSES = {
 
 
 def texts(node: ast.expr) -> Iterator[str]:
-    """What a part of a message can be, with ``x`` for what is known only when it is raised."""
+    """Yield the possible texts of a message part, with ``x`` for each interpolated value."""
     if isinstance(node, ast.IfExp):
         yield from (*texts(node.body), *texts(node.orelse))
     elif isinstance(node, ast.JoinedStr):
@@ -51,40 +51,40 @@ def test_the_constructor_makes_sentences() -> None:
     assert errors.get_expectation(error) == "lr=0 or more."
 
 
-def test_the_tree() -> None:
+def test_errors_derive_from_builtin_exceptions() -> None:
     for kind in CLASSES.values():
         assert kind is DecentralizedError or issubclass(kind, ValueError | RuntimeError)
 
 
-def test_a_copy_says_the_same() -> None:
+def test_copies_keep_the_message_and_attributes() -> None:
     error = PeerLost("worker 2 is gone", "all workers", "look at its log", (2,), 7)
     for other in (copy.copy(error), copy.deepcopy(error), pickle.loads(pickle.dumps(error))):
         assert type(other) is PeerLost
         assert (str(other), other.workers, other.round) == (str(error), (2,), 7)
 
 
-def test_a_name_offers_the_nearest() -> None:
+def test_an_unknown_name_suggests_the_closest() -> None:
     error = errors.unknown_name("topology", "rign", ["ring", "aer", "complete"])
     assert isinstance(error, SettingsError)
     assert str(error).endswith("mean 'ring'?")
     assert "choose one" in str(errors.unknown_name("topology", "xyzzy", ["ring"])).lower()
 
 
-def test_of_a_long_table_the_near_names_are_told_or_all() -> None:
+def test_a_long_table_lists_close_matches_or_else_all_names() -> None:
     table = [*(f"optimizer{number}" for number in range(30)), "ring"]
     assert "31 names, among them ring." in str(errors.unknown_name("name", "rign", table))
     text = str(errors.unknown_name("name", "xyzzy", table))
     assert all(name in text for name in table)
 
 
-def test_an_error_of_ours_ends_the_process_with_its_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_traceback_exits_with_the_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RANK", "3")
     with pytest.raises(SystemExit) as ended, no_traceback():
         raise SettingsError("no", "one", "choose one")
     assert ended.value.code == "SettingsError (worker 3): No.\n  One.\n  Choose one."
 
 
-def test_an_interrupt_and_every_other_end() -> None:
+def test_no_traceback_handles_interrupts_and_passes_other_exceptions() -> None:
     with pytest.raises(SystemExit) as ended, no_traceback():
         raise KeyboardInterrupt
     assert ended.value.code == 130
@@ -95,14 +95,14 @@ def test_an_interrupt_and_every_other_end() -> None:
     assert ended.value.code == 3
 
 
-def last_words(worker: int) -> str:
+def get_exit_message(worker: int) -> str:
     with pytest.raises(SystemExit) as ended, no_traceback():
         raise SettingsError("no" if worker else "a word of its own", "one", "choose one")
     return str(ended.value.code)
 
 
-def test_the_same_words_are_told_by_one_worker() -> None:
-    own, *same = run(4, last_words)
+def test_a_shared_message_is_printed_by_one_worker() -> None:
+    own, *same = run(4, get_exit_message)
     assert own.startswith("SettingsError (worker 0): A word of its own.")
     assert len([text for text in same if "Choose one." in text]) == 1
     assert len([text for text in same if "the same as worker" in text and "\n" not in text]) == 2

@@ -23,7 +23,7 @@ def test_json_is_written_whole_or_not_at_all(tmp_path: Path):
         files.write_json(file, {"cases": object()})
     assert json.loads(file.read_text()) == RESULT
     assert os.listdir(file.parent) == ["step.json"]
-    files.write_json(None, RESULT)  # nobody asked for it
+    files.write_json(None, RESULT)  # no path: nothing is written
 
 
 def test_an_interrupted_write_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -47,14 +47,14 @@ def test_a_pipe_is_written_to_and_a_link_followed(tmp_path: Path) -> None:
     pipe, there, link = tmp_path / "pipe", tmp_path / "there.json", tmp_path / "link.json"
     os.mkfifo(pipe)
     link.symlink_to(there)
-    heard: list[str] = []
-    reader = threading.Thread(target=lambda: heard.append(pipe.read_text()))
+    received: list[str] = []
+    reader = threading.Thread(target=lambda: received.append(pipe.read_text()))
     reader.start()
     files.check_writable(pipe)
     files.write_json(pipe, RESULT)
     reader.join()
     files.write_json(link, RESULT)
-    assert json.loads(heard[0]) == json.loads(there.read_text()) == json.loads(json.dumps(RESULT))
+    assert json.loads(received[0]) == json.loads(there.read_text()) == json.loads(json.dumps(RESULT))
     assert pipe.is_fifo()
     assert link.is_symlink()
 

@@ -1,4 +1,4 @@
-"""Where the first machine listens, and how the others reach it."""
+"""Choose the addresses at which the first machine listens, and connect to it from the others."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ import psutil
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.network import (
     INTERFACE_VARIABLES,
-    interface_of,
-    interface_variables,
+    find_interface,
     join_address,
-    nccl_conf_interface,
+    make_interface_variables,
+    read_nccl_conf_interface,
     source_address,
     split_address,
 )
@@ -27,7 +27,7 @@ PORT = 29400
 NO_ANSWER, REFUSED, NO_ROUTE = "no answer", "connection refused", "no route"
 CONNECT_SECONDS = 4.0  # covers two lost SYN packets
 _LOCAL_INTERFACES = ("docker", "br-", "veth", "virbr", "lxcbr", "lxdbr", "cni", "flannel", "podman")
-_ELSEWHERE = "198.51.100.1"  # reserved for documentation, so only the default route leads there
+_OUTSIDE_ADDRESS = "198.51.100.1"  # reserved for documentation, so only the default route leads there
 
 Endpoint = tuple[str, int]
 
@@ -57,59 +57,61 @@ def format_endpoints(endpoints: Sequence[Endpoint]) -> str:
     return ",".join(join_address(*endpoint) for endpoint in endpoints)
 
 
-def _addresses_on(interface: str) -> list[str]:
+def _list_interface_addresses(interface: str) -> list[str]:
     """Return an interface's addresses, IPv4 first, without link-local IPv6 ones."""
     entries = sorted(psutil.net_if_addrs().get(interface, []), key=lambda entry: entry.family)
     found = [entry.address for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6)]
     return [address for address in found if not address.startswith("fe80:")]
 
 
-def named_address() -> str | None:
-    """Return the address on the interface that the user has named for gloo, or else for NCCL."""
+def get_configured_address() -> str | None:
+    """Return the address of the interface in ``GLOO_SOCKET_IFNAME``, else ``NCCL_SOCKET_IFNAME``, or None."""
     gloo, nccl = (os.environ.get(name, "").split(",")[0] for name in INTERFACE_VARIABLES)
-    if gloo and not _addresses_on(gloo):
+    if gloo and not _list_interface_addresses(gloo):
         raise SettingsError(
             f"GLOO_SOCKET_IFNAME={gloo!r} is set, but this machine has no address on such an interface",
-            f"expected one of {', '.join(filter(_addresses_on, psutil.net_if_addrs()))}",
+            f"expected one of {', '.join(filter(_list_interface_addresses, psutil.net_if_addrs()))}",
             "unset it: the launcher then finds the interface",
         )
     # NCCL's variable may also hold a prefix or an exclusion, which name no single interface.
-    return next(iter(_addresses_on(gloo or nccl.removeprefix("="))), None)
+    return next(iter(_list_interface_addresses(gloo or nccl.removeprefix("="))), None)
 
 
-def training_address(routed: str) -> str:
+def choose_training_address(routed: str) -> str:
     """Return the address at which gloo will listen, given this machine's address on the route to the others.
 
-    It differs if the user has named an interface, or if the interface has several addresses.
+    It differs if the user has set an interface, or if the interface has several addresses.
     """
-    return named_address() or next(iter(_addresses_on(interface_of(routed) or "")), routed)
+    return get_configured_address() or next(
+        iter(_list_interface_addresses(find_interface(routed) or "")), routed
+    )
 
 
-def interface_environment(address: str) -> dict[str, str]:
+def make_interface_environment(address: str) -> dict[str, str]:
     """Return the variables that bind gloo and NCCL to this address, except those that the user has set."""
-    interface = interface_of(address)
-    variables = interface_variables(interface) if interface else {}
-    if nccl_conf_interface():
+    interface = find_interface(address)
+    variables = make_interface_variables(interface) if interface else {}
+    if read_nccl_conf_interface():
         variables.pop("NCCL_SOCKET_IFNAME", None)
     return {name: value for name, value in variables.items() if not os.environ.get(name)}
 
 
-def own_addresses() -> list[str]:
+def list_reachable_addresses() -> list[str]:
     """Return the addresses at which other machines may reach this one, private ones first."""
-    if named := named_address():
+    if named := get_configured_address():
         return [named]
     default = ""
     with suppress(OSError):
-        default = source_address(_ELSEWHERE)
+        default = source_address(_OUTSIDE_ADDRESS)
     up = [name for name, stats in psutil.net_if_stats().items() if stats.isup and name != "lo"]
-    first = {name: addresses[0] for name in up if (addresses := _addresses_on(name))}
+    first = {name: addresses[0] for name in up if (addresses := _list_interface_addresses(name))}
     found = [a for name, a in first.items() if a == default or not name.startswith(_LOCAL_INTERFACES)]
     found.sort(key=lambda address: (ipaddress.ip_address(address).is_global, address != default))
     return found or list(first.values()) or ["127.0.0.1"]
 
 
-def listen(address: str, port: int) -> socket.socket:
-    """Return a listening socket; an empty address stands for all of this machine's."""
+def open_listener(address: str, port: int) -> socket.socket:
+    """Return a listening socket. An empty address means all interfaces."""
     both = not address and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if both or ":" in address else socket.AF_INET
     try:
@@ -151,7 +153,7 @@ def _try_endpoint(endpoint: Endpoint) -> tuple[str, str]:
 
 
 def find_endpoint(endpoints: Sequence[Endpoint]) -> tuple[Endpoint | None, list[str]]:
-    """Return the first endpoint that accepts a connection, with a numeric address; or None and why not."""
+    """Return the first endpoint that accepts a connection, or None and the reason for each failure."""
     pool = ThreadPoolExecutor(len(endpoints))
     attempts = pool.map(_try_endpoint, endpoints)
     pool.shutdown(wait=False)

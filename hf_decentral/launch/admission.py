@@ -1,4 +1,4 @@
-"""The first machine's duty: give the others their ranks, and notice those that fall silent."""
+"""Admit machines to a run, assign their ranks, and detect lost ones. Runs on the first machine."""
 
 from __future__ import annotations
 
@@ -9,75 +9,75 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 
-from hf_decentral.launch.addresses import REFUSED, find_endpoint, training_address
+from hf_decentral.launch.addresses import REFUSED, choose_training_address, find_endpoint
 from hf_decentral.launch.messages import Check, Full, Join, Lost, Machine, Message, Offer
-from hf_decentral.launch.output import count, say
+from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, Session
-from hf_decentral.network import interface_of, is_loopback, source_address
+from hf_decentral.network import find_interface, is_loopback, source_address
 
-_REPLACE_SECONDS = 4.0  # a machine that is silent for this long gives way to one that asks for its slot
+_REPLACE_SECONDS = 4.0  # after this silence, a joining machine may take the slot
 _SUSPECT_SECONDS = 2.0
 _REMIND_SECONDS = 60.0
 
 
 class Admission:
-    """Admits machines; call it after each poll."""
+    """The first machine's callback that admits joining machines and drops silent ones after each poll."""
 
     def __init__(self, session: Session, offer: Offer, first: Machine, port: int) -> None:
         self._session, self._offer, self._first, self._port = session, offer, first, port
         self._waiting: dict[str, tuple[Machine, float]] = {}
-        self._settled: set[str] = set()  # machines whose fate is posted, but perhaps not yet read back
+        self._decided: set[str] = set()  # already accepted or refused; the log may not show it yet
         self._lost: set[str] = set()
-        self._knocked: set[str] = set()
+        self._probed: set[str] = set()
         self._checks = 0
         self._remind_at = time.monotonic() + _REMIND_SECONDS
 
     def __call__(self) -> None:
-        """Act on the present state."""
+        """Drop the silent machines, and answer the pending join requests."""
         state = self._session.state
-        others = [machine.id for machine in state.present() if machine.id != self._first.id]
+        others = [machine.id for machine in state.list_present() if machine.id != self._first.id]
         self._session.log.watched = (*state.joins, *others)
         for machine in state.joins:
             self._drop_if_silent(machine, SILENT_BEFORE_TRAINING)
         for machine in others:
-            self._drop_if_silent(machine, self._patience(machine))
+            self._drop_if_silent(machine, self._get_silence_limit(machine))
             self._drop_if_dead(state.machines[machine])
         if len(state.checks) < self._checks:
             return
-        joins = [join for join in state.joins.values() if join.sender not in self._settled]
+        joins = [join for join in state.joins.values() if join.sender not in self._decided]
         if not state.checks:
-            self._gather(joins[: self._offer.machines - 1])
+            self._admit_initial(joins[: self._offer.machines - 1])
         elif joins:
             self._readmit(joins[0])
 
-    def _patience(self, machine: str) -> float:
+    def _get_silence_limit(self, machine: str) -> float:
         state = self._session.state
         if not any(machine in links for links in state.links.values()):
             return SILENT_BEFORE_TRAINING
         if state.failures and not self._offer.elastic:
-            return _SUSPECT_SECONDS  # its silence is probably their cause
+            return _SUSPECT_SECONDS  # a silent machine probably caused these failures
         return self._offer.silence_seconds
 
-    def _post(self, message: Message, *settled: str) -> None:
-        self._settled.update(settled)
+    def _post(self, message: Message, *decided: str) -> None:
+        self._decided.update(decided)
         self._session.log.post(message)
 
     def _drop_if_silent(self, machine: str, limit: float) -> None:
-        if self._session.log.silence(machine) > limit:
+        if self._session.log.seconds_since_heartbeat(machine) > limit:
             self._drop(machine, f"it has not answered for {limit:g} s")
 
     def _drop_if_dead(self, machine: Machine) -> None:
         """Notice a killed launcher at once: unlike a slow link, its machine refuses connections."""
 
-        def knock() -> None:
+        def probe() -> None:
             if find_endpoint([(machine.address, machine.probe_port)])[1] == [REFUSED]:
                 self._drop(machine.id, "its launcher has ended")
 
-        if self._session.log.silence(machine.id) <= 1:
-            self._knocked.discard(machine.id)
-        elif machine.id not in self._knocked and self._was_reached(machine):
-            self._knocked.add(machine.id)
-            threading.Thread(target=knock, daemon=True).start()
+        if self._session.log.seconds_since_heartbeat(machine.id) <= 1:
+            self._probed.discard(machine.id)
+        elif machine.id not in self._probed and self._was_reached(machine):
+            self._probed.add(machine.id)
+            threading.Thread(target=probe, daemon=True).start()
 
     def _was_reached(self, machine: Machine) -> bool:
         own = (links.get(self._first.id, {}) for links in self._session.state.links.values())
@@ -93,58 +93,65 @@ class Admission:
         by_rank = sorted(machines, key=lambda machine: machine.rank)
         self._post(Check(self._first.id, secrets.token_hex(4), by_rank, new), *new)
 
-    def _gather(self, joins: list[Join]) -> None:
+    def _admit_initial(self, joins: list[Join]) -> None:
+        """Assign the ranks and start the link check, once all machines have asked to join."""
         missing = self._offer.machines - 1 - len(joins)
-        self._announce(joins, f" Waiting for {count(missing, 'more machine')}." if missing else "")
+        self._report_joins(joins, f" Waiting for {format_count(missing, 'more machine')}." if missing else "")
         if missing:
             return
-        first = replace(self._first, address=_address_towards(joins))
+        first = replace(self._first, address=_choose_own_address(joins))
         # Not by arrival: a machine that resumes from its own disk needs the rank that it had.
         others = sorted((join.machine for join in joins), key=lambda m: (m.host, m.address, m.folder))
         machines = [replace(machine, rank=rank) for rank, machine in enumerate([first, *others])]
         self._start_check(machines, [machine.id for machine in machines])
 
-    def _announce(self, joins: list[Join], waiting: str) -> None:
+    def _report_joins(self, joins: list[Join], waiting: str) -> None:
         for sender in self._waiting.keys() - {join.sender for join in joins}:
-            say(f"Machine {self._waiting.pop(sender)[0]} has left.{waiting}")
+            print_message(f"Machine {self._waiting.pop(sender)[0]} has left.{waiting}")
         for join in joins:
             if join.sender not in self._waiting:
                 self._waiting[join.sender] = join.machine, time.monotonic()
-                say(f"Machine {join.machine} has joined.{waiting}")
+                print_message(f"Machine {join.machine} has joined.{waiting}")
         if waiting and time.monotonic() > self._remind_at:
             self._remind_at += 5 * _REMIND_SECONDS
-            say(f"{waiting.strip()} If one was started, allow TCP port {self._port} in this one's firewall.")
+            print_message(
+                f"{waiting.strip()} If one was started, allow TCP port {self._port} in this one's firewall."
+            )
 
     def _readmit(self, join: Join) -> None:
-        """Give a machine that comes during training a free slot, if possible the one that it had."""
+        """Give a machine that joins during training a free slot, preferably its former one."""
         state, machine = self._session.state, join.machine
         asked_at = self._waiting.setdefault(join.sender, (machine, time.monotonic()))[1]
         waited = time.monotonic() - asked_at
-        present = state.present()
+        present = state.list_present()
         free = sorted(set(range(self._offer.machines)) - {other.rank for other in present})
         is_open = self._offer.elastic and 2 * len(state.done) <= self._offer.machines
         # A launcher that was killed a moment ago still counts as present. It may be this machine's own.
-        silent = [other.id for other in present[1:] if self._session.log.silence(other.id) > 1]
+        silent = [
+            other.id for other in present[1:] if self._session.log.seconds_since_heartbeat(other.id) > 1
+        ]
         if is_open and (waited < 2 or (silent and waited < 2 * _REPLACE_SECONDS)):
             for other in silent:
                 self._drop_if_silent(other, _REPLACE_SECONDS)
         elif is_open and free:
-            former = [m.rank for m in state.machines.values() if m.rank in free and _is_same(machine, m)]
+            former = [
+                m.rank for m in state.machines.values() if m.rank in free and _is_same_machine(machine, m)
+            ]
             self._start_check([*present, replace(machine, rank=(former or free)[0])], [machine.id])
         else:
             self._post(Full(self._first.id, machine.id), machine.id)
 
 
-def _is_same(one: Machine, other: Machine) -> bool:
+def _is_same_machine(one: Machine, other: Machine) -> bool:
     return (one.host, one.address, one.folder) == (other.host, other.address, other.folder)
 
 
-def _address_towards(joins: list[Join]) -> str:
+def _choose_own_address(joins: list[Join]) -> str:
     """Return this machine's address in the run: the one that most others have reached it at."""
     addresses = []
     for join in joins:
         with suppress(OSError, ValueError):  # through a forwarded port, they have dialed another machine's
-            own = interface_of(join.dialed) is not None
+            own = find_interface(join.dialed) is not None
             addresses.append(join.dialed if own else source_address(join.machine.address))
     reachable = [address for address in addresses if not is_loopback(address)]
-    return training_address(Counter(reachable or ["127.0.0.1"]).most_common(1)[0][0])
+    return choose_training_address(Counter(reachable or ["127.0.0.1"]).most_common(1)[0][0])

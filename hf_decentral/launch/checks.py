@@ -1,4 +1,4 @@
-"""Judge the machines and their links. Every launcher has the same messages, and so finds the same errors."""
+"""Check that the machines match and can connect. All launchers read one log, so all find the same errors."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from hf_decentral.errors import DecentralizedError, LaunchError, MismatchError
 from hf_decentral.launch.addresses import NO_ROUTE
 from hf_decentral.launch.devices import describe_devices
 from hf_decentral.launch.messages import Check, Link, Machine, Offer
-from hf_decentral.launch.output import count, format_table, printable
+from hf_decentral.launch.output import format_count, format_table, make_printable
 from hf_decentral.launch.probe import STALLS
 from hf_decentral.launch.settings import FILES
 
 AllLinks = Mapping[str, Mapping[str, Link]]
-"""By the ids of the prober and of the target."""
+"""The probe results, keyed by the id of the probing machine and then by that of its target."""
 
 LOWER_MTU = "lower the MTU of the VPN's or tunnel's interface on both, as with `ip link set dev wg0 mtu 1280`"
 _LOOPBACK = ("127.", "::1")
@@ -40,7 +40,7 @@ def _format_rate(bits: float) -> str:
 
 
 def find_problems(offer: Offer, check: Check, links: AllLinks) -> list[DecentralizedError]:
-    """Return what keeps the new machines of a check from training; of the links, the first problem."""
+    """Return the mismatches between the new machines and the first one, and the first broken link."""
     first, *others = check.machines
     problems: list[DecentralizedError] = []
     for machine in others:
@@ -58,14 +58,15 @@ def _compare_devices(offer: Offer, first: Machine, other: Machine) -> Iterator[L
     if bool(first.gpus) != bool(other.gpus):
         has, lacks = (first, other) if first.gpus else (other, first)
         yield LaunchError(
-            f"machine {has} has {count(len(has.gpus), 'GPU')} and {lacks} has none",
+            f"machine {has} has {format_count(len(has.gpus), 'GPU')} and {lacks} has none",
             "all machines train on GPUs, or all on CPUs",
             f"check the driver and torch's CUDA build on {lacks}, or train on CPUs: put "
             f"CUDA_VISIBLE_DEVICES= before the command on {has}",
         )
     elif offer.elastic and first.processes != other.processes:
         yield LaunchError(
-            f"machine {other} has {count(other.processes, 'worker')} and {first} has {first.processes}",
+            f"machine {other} has {format_count(other.processes, 'worker')} and {first} has "
+            f"{first.processes}",
             "with --elastic all machines have equally many",
             f"give --processes {min(first.processes, other.processes)} on every machine",
         )
@@ -81,22 +82,23 @@ def _compare_programs(offer: Offer, first: Machine, other: Machine) -> Iterator[
         here, there = (f"the script {p.script} with checksum {p.digest}" for p in (ours, theirs))
         differences.append(("script", there, here, "copy the same script to every machine"))
     if ours.arguments != theirs.arguments:
-        here, there = _first_difference(ours.arguments, theirs.arguments)
+        here, there = _format_first_difference(ours.arguments, theirs.arguments)
         differences.append(("arguments", there, here, "use the line that the first machine prints"))
     for name, digest in ours.files.items():
         if theirs.files.get(name, digest) != digest:
             here, there = (f"the file {name} with checksum {p.files[name]}" for p in (ours, theirs))
             differences.append(("arguments", there, here, "copy the same file to every machine"))
-    for subject, there, here, cure in differences:
+    for subject, there, here, advice in differences:
         if subject not in offer.allowed:
             yield MismatchError(
-                f"machine {other} has {printable(there)}",
-                f"expected {printable(here)}, as on {first}",
-                f"{cure}; if they are meant to differ, give --allow-different {subject} on the first machine",
+                f"machine {other} has {make_printable(there)}",
+                f"expected {make_printable(here)}, as on {first}",
+                f"{advice}; if they are meant to differ, give --allow-different {subject} on the first "
+                "machine",
             )
 
 
-def _first_difference(ours: list[str], theirs: list[str]) -> tuple[str, str]:
+def _format_first_difference(ours: list[str], theirs: list[str]) -> tuple[str, str]:
     """Return both lists of arguments from the flag at which they begin to differ."""
     index = next(k for k, (our, their) in enumerate(zip_longest(ours, theirs)) if our != their)
     start = index - (index > 0 and ours[index - 1].startswith("-"))
@@ -115,31 +117,33 @@ def _compare_settings(offer: Offer, first: Machine, other: Machine) -> Iterator[
                 f"{name}={s[name]}" if name in s else f"no {name}" for s in (named, offer.settings)
             )
             yield MismatchError(
-                f"machine {other} has {printable(there)}",
-                f"expected {printable(here)}, as on {first}",
+                f"machine {other} has {make_printable(there)}",
+                f"expected {make_printable(here)}, as on {first}",
                 "use the line that the first machine prints, and unset other DECENTRAL_ variables",
             )
 
 
 def _explain_link(source: Machine, target: Machine, links: AllLinks) -> LaunchError:
-    problem = printable(links[source.id][target.id].problem)
+    problem = make_printable(links[source.id][target.id].problem)
     back = links.get(target.id, {}).get(source.id, Link("unknown"))
     given = f"machine {source} cannot connect to {target} at port {target.probe_port} ({problem})"
     expected = "every machine connects to every other, at ports that gloo and NCCL choose freely"
     if target.address.startswith(_LOOPBACK) and not source.address.startswith(_LOOPBACK):
-        cure = f"only {target} itself reaches that address: join at the address that the first machine prints"
+        advice = (
+            f"only {target} itself reaches that address: join at the address that the first machine prints"
+        )
     elif problem == STALLS:
-        cure = LOWER_MTU
+        advice = LOWER_MTU
     elif back.seen_as not in ("", target.address):
-        given += f": it is behind NAT, and its connections arrive from {printable(back.seen_as)}"
-        cure = (
+        given += f": it is behind NAT, and its connections arrive from {make_printable(back.seen_as)}"
+        advice = (
             "put the machines on one network: a VPN such as WireGuard or Tailscale, `--network host` for "
             "Docker, mirrored networking for WSL2"
         )
     else:
         given += "" if back.problem else ", although the opposite direction works"
-        rule = printable(f"sudo ufw allow from {source.address}")
-        cure = f"allow all TCP ports between the machines in the firewall; on {target}, for example: {rule}"
+        rule = make_printable(f"sudo ufw allow from {source.address}")
+        advice = f"allow all TCP ports between the machines in the firewall; on {target}, for example: {rule}"
         if problem == NO_ROUTE:
-            cure = f"add a route or a VPN, or choose a network that all share with --address; or {cure}"
-    return LaunchError(given, expected, cure)
+            advice = f"add a route or a VPN, or choose a network that all share with --address; or {advice}"
+    return LaunchError(given, expected, advice)

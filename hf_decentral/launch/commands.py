@@ -1,4 +1,4 @@
-"""The commands that start workers and further launchers."""
+"""Build the commands that start the workers and the other machines' launchers."""
 
 from __future__ import annotations
 
@@ -11,33 +11,33 @@ from hf_decentral.launch.script import find_script
 from hf_decentral.launch.settings import FILES
 
 
-def rendezvous_flags(machines: int, rank: int, endpoint: Endpoint) -> list[str]:
+def make_rendezvous_flags(machines: int, rank: int, endpoint: Endpoint) -> list[str]:
     """Return torchrun's flags for its static rendezvous, which exchanges JSON; ``c10d`` exchanges pickles."""
     flags = {"nnodes": machines, "node-rank": rank, "rdzv-endpoint": format_endpoints([endpoint])}
     return ["--rdzv-backend=static", *(f"--{name}={value}" for name, value in flags.items())]
 
 
-def elastic_settings(lighthouse: Endpoint, slot: int, slots: int) -> dict[str, str]:
+def make_elastic_settings(lighthouse: Endpoint, slot: int, slots: int) -> dict[str, str]:
     """Return the settings of a host that trains with a lighthouse."""
     return {"lighthouse": format_endpoints([lighthouse]), "slot": str(slot), "slots": str(slots)}
 
 
-def run_words(options: Options, settings: Mapping[str, str]) -> list[str]:
-    """Return what follows ``python -m`` in a worker's command."""
+def make_worker_args(options: Options, settings: Mapping[str, str]) -> list[str]:
+    """Return the arguments of ``python -m`` that start one worker."""
     optim = ["--optim", settings["optim"]] if "optim" in settings else []
     return ["hf_decentral.run", *optim, *find_script(options), *options.command[1:]]
 
 
-def protect_from_torchrun(words: Sequence[str]) -> list[str]:
-    """Return a command such that torchrun passes it on unchanged.
+def escape_for_torchrun(words: Sequence[str]) -> list[str]:
+    """Escape a command so that torchrun passes it on unchanged.
 
     Without ``--`` it takes ``--log`` for an abbreviation of its own flags, and it expands ``$`` in arguments.
     """
     return ["--", *(word.replace("$", "$$") for word in words)]
 
 
-def join_words(options: Options, endpoints: Sequence[Endpoint], settings: Mapping[str, str]) -> list[str]:
-    """Return what follows ``hf-decentral launch`` on the other machines."""
+def make_join_args(options: Options, endpoints: Sequence[Endpoint], settings: Mapping[str, str]) -> list[str]:
+    """Return the arguments of ``hf-decentral launch`` with which the other machines join."""
     words = ["--join", format_endpoints(endpoints)]
     if options.processes and (options.elastic or options.ssh):
         words += ["--processes", str(options.processes)]

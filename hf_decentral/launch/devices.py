@@ -12,7 +12,7 @@ import psutil
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.launch.messages import Machine
-from hf_decentral.launch.output import count
+from hf_decentral.launch.output import format_count
 
 _CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 
@@ -40,7 +40,7 @@ def count_processes(asked: int | None, gpus: int) -> int:
     """Return the number of workers: one for each GPU, or one that uses all cores."""
     if asked is not None and 0 < gpus < asked:
         raise SettingsError(
-            f"--processes {asked} was given on a machine with {count(gpus, 'GPU')}",
+            f"--processes {asked} was given on a machine with {format_count(gpus, 'GPU')}",
             "NCCL needs a GPU for each process",
             "leave it out, or train on CPUs with CUDA_VISIBLE_DEVICES= before the command",
         )
@@ -50,6 +50,6 @@ def count_processes(asked: int | None, gpus: int) -> int:
 def describe_devices(machine: Machine) -> str:
     """Return ``2 x NVIDIA A100`` or ``8 CPU cores``."""
     used = Counter(machine.gpus[: machine.processes])
-    return ", ".join(f"{number} x {name}" for name, number in used.items()) or count(
+    return ", ".join(f"{number} x {name}" for name, number in used.items()) or format_count(
         machine.cores, "CPU core"
     )

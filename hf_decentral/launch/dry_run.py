@@ -1,26 +1,26 @@
-"""The stock commands that start the same run without the launcher."""
+"""Format the plain torchrun commands that start the same run without the launcher, for ``--dry-run``."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from hf_decentral.launch.addresses import format_endpoints, own_addresses
+from hf_decentral.launch.addresses import format_endpoints, list_reachable_addresses
 from hf_decentral.launch.commands import (
-    elastic_settings,
+    escape_for_torchrun,
     format_command,
-    protect_from_torchrun,
-    rendezvous_flags,
-    run_words,
+    make_elastic_settings,
+    make_rendezvous_flags,
+    make_worker_args,
 )
 from hf_decentral.launch.devices import count_processes, find_gpus
 from hf_decentral.launch.options import Options
-from hf_decentral.launch.settings import settings_environment
+from hf_decentral.launch.settings import make_settings_environment
 from hf_decentral.network import LIGHTHOUSE_PORT as LIGHTHOUSE_PORT
 
 
-def format_stock_commands(options: Options, settings: Mapping[str, str]) -> str:
-    """Return a command for each machine. They assume that all have GPUs if this one has."""
-    address = options.address or own_addresses()[0]
+def format_torchrun_commands(options: Options, settings: Mapping[str, str]) -> str:
+    """Return the torchrun command of each machine, assuming that all have GPUs if this one has."""
+    address = options.address or list_reachable_addresses()[0]
     gpus = len(find_gpus())
     processes = "gpu" if gpus and not options.processes else count_processes(options.processes, gpus)
     lighthouse = (address, options.port or LIGHTHOUSE_PORT)
@@ -30,15 +30,15 @@ def format_stock_commands(options: Options, settings: Mapping[str, str]) -> str:
         lines += ["# On this machine, in a terminal of its own:", format_command(serve)]
     for rank in range(options.total):
         if options.elastic:
-            variables = settings_environment(
-                {**settings, **elastic_settings(lighthouse, rank, options.total)}
+            variables = make_settings_environment(
+                {**settings, **make_elastic_settings(lighthouse, rank, options.total)}
             )
             variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
             flags = ["--standalone", f"--max-restarts={options.max_restarts}"]
         else:
-            variables = settings_environment(settings)
-            flags = rendezvous_flags(options.total, rank, (address, options.listen_port))
-        words = protect_from_torchrun(run_words(options, settings))
+            variables = make_settings_environment(settings)
+            flags = make_rendezvous_flags(options.total, rank, (address, options.listen_port))
+        words = escape_for_torchrun(make_worker_args(options, settings))
         command = ["torchrun", *flags, f"--nproc-per-node={processes}", "-m", *words]
         lines += [f"# On machine {rank}{' (this one)' * (rank == 0)}:", format_command(command, variables)]
     return "\n".join(lines)

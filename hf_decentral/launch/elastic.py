@@ -1,4 +1,4 @@
-"""Watch the workers of a run that goes on without a lost machine, and restart them after a failure."""
+"""Supervise the workers of an ``--elastic`` run, which survives lost machines, and restart failed ones."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from hf_decentral.launch.messages import Done, Failure, Offer, Stop
 from hf_decentral.launch.options import Options
-from hf_decentral.launch.output import say
+from hf_decentral.launch.output import print_message
 from hf_decentral.launch.session import Session
 from hf_decentral.launch.signals import Signals
 from hf_decentral.launch.supervisor import (
@@ -25,19 +25,19 @@ from hf_decentral.launch.workers import Workers
 
 _SIBLING_SECONDS = 2.0  # the worker that has failed first may exit last
 _LATE_SECONDS = 30.0
-# A restart would meet these again.
+# A restart would raise these errors again.
 _PERMANENT = re.compile(r"^(Settings|Topology|Data|Parameter)Error \(worker", re.MULTILINE)
 
 
-class CutOff(Exception):
-    """This machine has lost the first one, and its workers have saved. It joins again."""
+class FirstMachineLost(Exception):
+    """Raised once the workers have saved after losing the first machine. The launcher then rejoins."""
 
 
 class ElasticSupervisor:
     """Runs this machine's workers. A signal stops only them, except on the first machine.
 
     Args:
-        join_line: what a lost machine runs to return; only the first machine shows it.
+        join_line: the command with which a lost machine rejoins; only the first machine prints it.
     """
 
     def __init__(
@@ -46,24 +46,24 @@ class ElasticSupervisor:
         self._session, self._offer, self._options, self._signals = session, offer, options, signals
         self._state, self._join_line = session.state, join_line
         self._is_first = session.me == offer.sender
-        self._told_failures = len(self._state.failures)
-        self._told_machines = {*self._state.machines}
-        self._told_gone = {*self._state.gone}
+        self._reported_failures = len(self._state.failures)
+        self._reported_machines = {*self._state.machines}
+        self._reported_gone = {*self._state.gone}
         self._remind_at = math.inf
         self._is_permanent = False
 
     def run(self, start: Callable[[], Workers]) -> int:
-        """Return the launcher's exit status.
+        """Start the workers, restart them after failures, and return the launcher's exit status.
 
         Raises:
-            CutOff: the first machine was lost.
+            FirstMachineLost: the first machine was lost.
         """
         if not self._options.attached:
-            self._session.duties.append(self._tell_news)
+            self._session.callbacks.append(self._report_changes)
         status, limit = FAILED, self._options.max_restarts
         for restart in range(limit + 1):
             if restart:
-                say(f"Restarting this machine's workers ({restart} of {limit}).")
+                print_message(f"Restarting this machine's workers ({restart} of {limit}).")
             workers = start()
             try:
                 status = self._watch(workers)
@@ -72,17 +72,17 @@ class ElasticSupervisor:
             if status != FAILED or self._is_permanent or self._has_finished():
                 break
         else:
-            say("This machine's workers are not restarted again; see --max-restarts.")
+            print_message("This machine's workers are not restarted again; see --max-restarts.")
         return self._serve_others(status) if self._is_first else status
 
-    def _stop_signal(self) -> int:
+    def _get_stop_signal(self) -> int:
         stops = (s.signal for s in self._state.stops if s.sender == self._offer.sender)
         return self._signals.received or next((number for number in stops if number in STOP_SIGNALS), 0)
 
-    def _is_impatient(self) -> bool:
-        if self._signals.impatient and self._is_first:
+    def _should_kill_now(self) -> bool:
+        if self._signals.kill_requested and self._is_first:
             self._session.log.post(Stop(self._session.me, int(signal.SIGINT), True))
-        return self._signals.impatient or any(stop.at_once for stop in self._state.stops)
+        return self._signals.kill_requested or any(stop.at_once for stop in self._state.stops)
 
     def _watch(self, workers: Workers) -> int:
         session = self._session
@@ -90,17 +90,17 @@ class ElasticSupervisor:
             if workers.have_ended() and not any(end.status for end in workers.poll()):
                 session.log.post(Done(session.me))
                 return 0
-            if number := self._stop_signal():
+            if number := self._get_stop_signal():
                 return self._stop(workers, number)
-            if reason := session.lost_contact(self._offer.silence_seconds):
-                say(f"The first machine was lost: {reason}.")
+            if reason := session.describe_lost_contact(self._offer.silence_seconds):
+                print_message(f"The first machine was lost: {reason}.")
                 status = self._stop(workers, int(signal.SIGTERM))
                 if self._options.attached or self._signals.received:
                     return status
-                raise CutOff
-            self._remind_of_end()
+                raise FirstMachineLost
+            self._warn_if_others_finished()
             session.poll()
-        if number := self._stop_signal() or max(map(read_stop_signal, workers.poll())):
+        if number := self._get_stop_signal() or max(map(read_stop_signal, workers.poll())):
             return self._stop(workers, number)
         wait_for(session, workers.have_ended, _SIBLING_SECONDS)
         failures = [
@@ -110,40 +110,42 @@ class ElasticSupervisor:
         self._is_permanent = bool(_PERMANENT.search(failure.output))
         session.log.post(failure)
         if not self._options.attached:
-            say(describe_failure(session, failure))
+            print_message(describe_failure(session, failure))
         return FAILED
 
     def _has_finished(self) -> bool:
         return 2 * len(self._state.done) > self._offer.machines
 
-    def _remind_of_end(self) -> None:
-        """Workers that came too late wait for the others, but from here that looks like a long last save."""
+    def _warn_if_others_finished(self) -> None:
+        """Warn if the others have finished. Late workers would wait forever, but they may also be saving."""
         if not self._has_finished():
             self._remind_at = time.monotonic() + _LATE_SECONDS
         elif time.monotonic() > self._remind_at:
             self._remind_at = math.inf
-            say("The other machines have finished. If the workers here still wait for them, press Ctrl-C.")
+            print_message(
+                "The other machines have finished. If the workers here still wait for them, press Ctrl-C."
+            )
 
     def _stop(self, workers: Workers, number: int) -> int:
         if self._is_first and self._signals.received:
             self._session.log.post(Stop(self._session.me, number, False))
         workers.signal(number)
         if not self._options.attached:
-            say("\nWaiting for this machine's workers to save. A second Ctrl-C kills them.")
+            print_message("\nWaiting for this machine's workers to save. A second Ctrl-C kills them.")
         seconds = self._options.save_timeout
-        wait_for(self._session, lambda: workers.have_ended() or self._is_impatient(), seconds)
+        wait_for(self._session, lambda: workers.have_ended() or self._should_kill_now(), seconds)
         if not workers.have_ended():
-            say("The workers were killed before they had saved; see --save-timeout.")
+            print_message("The workers were killed before they had saved; see --save-timeout.")
         return 128 + number
 
     def _serve_others(self, status: int) -> int:
-        """Keep the lighthouse until the other machines have left."""
+        """Keep the lighthouse running until the other machines have left."""
         session, stopping = self._session, bool(self._signals.received)
-        if status and not stopping and len(self._state.present()) > 1:
-            say("The lighthouse stays while the other machines train. Ctrl-C stops them.")
+        if status and not stopping and len(self._state.list_present()) > 1:
+            print_message("The lighthouse stays while the other machines train. Ctrl-C stops them.")
         # The slot of the first machine cannot be taken, and one of two machines is no majority.
         hopeless = status != 0 and self._offer.machines == 2
-        while len(self._state.present()) > 1 and not self._is_impatient():
+        while len(self._state.list_present()) > 1 and not self._should_kill_now():
             if (self._signals.received or hopeless) and not self._state.stops:
                 number = self._signals.received or int(signal.SIGTERM)
                 session.log.post(Stop(session.me, number, False))
@@ -151,16 +153,19 @@ class ElasticSupervisor:
             session.poll()
         return status
 
-    def _tell_news(self) -> None:
+    def _report_changes(self) -> None:
+        """Print the failures, joins and departures of other machines since the last call."""
         state, me = self._state, self._session.me
-        for failure in state.failures[self._told_failures :]:
+        for failure in state.failures[self._reported_failures :]:
             if failure.sender != me:
-                say(describe_failure(self._session, failure))
-        self._told_failures = len(state.failures)
-        for key in state.machines.keys() - self._told_machines:
-            say(f"Machine {state.machines[key]} joins as slot {state.machines[key].rank}.")
-        for key in state.gone.keys() & state.machines.keys() - self._told_gone - state.done - {me}:
-            say(f"Machine {state.machines[key]} is gone: {state.gone[key]}.")
+                print_message(describe_failure(self._session, failure))
+        self._reported_failures = len(state.failures)
+        for key in state.machines.keys() - self._reported_machines:
+            print_message(f"Machine {state.machines[key]} joins as slot {state.machines[key].rank}.")
+        for key in state.gone.keys() & state.machines.keys() - self._reported_gone - state.done - {me}:
+            print_message(f"Machine {state.machines[key]} is gone: {state.gone[key]}.")
             if self._join_line and not state.stops:
-                say(f"To bring it back, or another in its place, run there:\n\n    {self._join_line}\n")
-        self._told_machines, self._told_gone = {*state.machines}, {*state.gone}
+                print_message(
+                    f"To bring it back, or another in its place, run there:\n\n    {self._join_line}\n"
+                )
+        self._reported_machines, self._reported_gone = {*state.machines}, {*state.gone}

@@ -1,6 +1,6 @@
 """The parent of one worker, between it and torchrun: ``python -I -S guard.py FOLDER COMMAND...``.
 
-torchrun tells nobody of a failed worker until the others have ended, which can take 30 s, and it kills
+torchrun does not report a failed worker until the others have ended, which can take 30 s, and it kills
 workers that are saving. So the guard reports to the launcher, through files in FOLDER:
 
 - it writes the worker's exit status and last output to ``LOCAL_RANK.json``, and stays alive, so that
@@ -33,7 +33,7 @@ _POLL_SECONDS = 0.1
 
 
 class _Relay:
-    """Copies the worker's output to one of this process's streams, and keeps its end."""
+    """Copies the worker's output to one of this process's streams, and keeps the last bytes in ``tail``."""
 
     def __init__(self, stream: int) -> None:
         self.tail = b""
@@ -47,7 +47,7 @@ class _Relay:
         threading.Thread(target=self._copy, daemon=True).start()
 
     def drain(self) -> None:
-        """Wait until what was written so far is copied. The worker's children may go on writing."""
+        """Wait until what was written so far is copied. The worker's children may keep writing."""
         for _ in range(20):
             time.sleep(_POLL_SECONDS / 5)
             with self._busy:
@@ -64,14 +64,15 @@ class _Relay:
                         data = data[os.write(self._stream, data) :]
 
 
-def _end_with_launcher(folder: str) -> None:
+def _exit_with_launcher(folder: str) -> None:
+    """Wait until the launcher's lock on the folder is released, then kill this process group."""
     with suppress(OSError):
         fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_SH)
     shutil.rmtree(folder, ignore_errors=True)
     os.killpg(0, signal.SIGKILL)
 
 
-def _pass_signal(folder: str) -> None:
+def _forward_signal(folder: str) -> None:
     path = os.path.join(folder, SIGNAL_FILE)
     while not os.path.exists(path):
         time.sleep(_POLL_SECONDS)
@@ -79,27 +80,27 @@ def _pass_signal(folder: str) -> None:
         os.killpg(0, int(file.read()))
 
 
-def write_whole(path: str, text: str) -> None:
-    """Write a file that readers see either whole or not at all."""
+def write_atomically(path: str, text: str) -> None:
+    """Write a file so that readers see either all of it or no file."""
     with open(f"{path}.part", "w") as file:
         file.write(text)
     os.rename(f"{path}.part", path)
 
 
 def main(folder: str, *command: str) -> None:
-    """Run the worker, report its end, and wait to be killed."""
+    """Run the worker, report its exit status, and wait to be killed."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: None)  # unlike SIG_IGN, the worker does not inherit this
     errors = _Relay(2)
     output = errors if os.path.sameopenfile(1, 2) else _Relay(1)  # one relay keeps the order of the lines
     worker = subprocess.Popen(command, stdout=output.writer, stderr=errors.writer)
-    threading.Thread(target=_end_with_launcher, args=(folder,)).start()
-    threading.Thread(target=_pass_signal, args=(folder,), daemon=True).start()
+    threading.Thread(target=_exit_with_launcher, args=(folder,)).start()
+    threading.Thread(target=_forward_signal, args=(folder,), daemon=True).start()
     status = worker.wait()
     errors.drain()
     output.drain()
     report = {"rank": os.environ["RANK"], "status": status, "output": errors.tail.decode(errors="replace")}
-    write_whole(os.path.join(folder, f"{os.environ['LOCAL_RANK']}.json"), json.dumps(report))
+    write_atomically(os.path.join(folder, f"{os.environ['LOCAL_RANK']}.json"), json.dumps(report))
 
 
 if __name__ == "__main__":

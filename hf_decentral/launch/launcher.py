@@ -1,4 +1,4 @@
-"""A launcher from start to end, as the first machine or as one that joins."""
+"""Run one machine's launcher from start to end, as the first machine or as one that joins."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from hf_decentral.elastic import lighthouse
 from hf_decentral.errors import DecentralizedError, LaunchError
 from hf_decentral.launch import addresses, commands, devices, rendezvous, settings
 from hf_decentral.launch.admission import Admission
-from hf_decentral.launch.dry_run import format_stock_commands
-from hf_decentral.launch.elastic import CutOff, ElasticSupervisor
+from hf_decentral.launch.dry_run import format_torchrun_commands
+from hf_decentral.launch.elastic import ElasticSupervisor, FirstMachineLost
 from hf_decentral.launch.messages import Check, Join, Machine, Offer
 from hf_decentral.launch.options import JOIN_SECONDS, Options
-from hf_decentral.launch.output import count, say
+from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.probe import ProbeServer
 from hf_decentral.launch.script import describe_program
 from hf_decentral.launch.session import Session
 from hf_decentral.launch.signals import Signals
-from hf_decentral.launch.ssh import RemoteLaunchers, ssh_command
+from hf_decentral.launch.ssh import RemoteLaunchers, make_ssh_command
 from hf_decentral.launch.store import host_store, import_torch
 from hf_decentral.launch.supervisor import Supervisor, wait_for
 from hf_decentral.launch.workers import Workers
 from hf_decentral.network import source_address
 
 _SILENCE_SECONDS, _LEAST_SILENCE_SECONDS = 60.0, 3.0
-_FAREWELL_SECONDS = 3.0
+_SHUTDOWN_SECONDS = 3.0
 _HEARTBEAT_SECONDS = 1.0
 
 
@@ -45,18 +45,20 @@ def launch(options: Options) -> int:
         raise LaunchError(
             f"this machine runs {platform.system()}", "the launcher needs Linux", "use WSL2 or a container"
         )
-    # Whatever can be refused comes before torch, whose import takes seconds.
+    # Validate the input before importing torch, which takes seconds.
     program = describe_program(options)
     endpoints = addresses.parse_endpoints(options.join) if options.join else []
     for target in options.ssh:
-        ssh_command(options.ssh_command, target, [])
-    addresses.named_address()
+        make_ssh_command(options.ssh_command, target, [])
+    addresses.get_configured_address()
     for flag in options.misplaced_flags:
-        say(f"{flag} goes to the script, since it follows its name. The launcher's flags come before it.")
+        print_message(
+            f"{flag} goes to the script, since it follows its name. The launcher's flags come before it."
+        )
     import_torch()
-    named = settings.find_named(options.settings)
+    named = settings.collect_settings(options.settings)
     if options.dry_run:
-        sys.stdout.write(f"{format_stock_commands(options, named)}\n")
+        sys.stdout.write(f"{format_torchrun_commands(options, named)}\n")
         return 0
     gpus, cores = devices.find_gpus(), devices.count_cores()
     processes = devices.count_processes(options.processes, len(gpus))
@@ -64,14 +66,14 @@ def launch(options: Options) -> int:
     machine = Machine("", socket.gethostname(), os.getcwd(), "", 0, gpus, cores, processes, program)
     with Signals() as signals:
         if not endpoints:
-            return _Launcher(options, machine, signals).lead()
+            return _Launcher(options, machine, signals).run_as_first()
         again = False
         while True:
             try:
                 return _Launcher(options, machine, signals).join(endpoints, again=again)
-            except CutOff:
+            except FirstMachineLost:
                 again = True
-                say("Waiting for the first machine. If it has ended, repeat its command there.")
+                print_message("Waiting for the first machine. If it has ended, repeat its command there.")
 
 
 class _Launcher:
@@ -83,8 +85,8 @@ class _Launcher:
         self._resources = ExitStack()
         self._join_line = ""
 
-    def lead(self) -> int:
-        """Be the first machine."""
+    def run_as_first(self) -> int:
+        """Host the store, wait for the other machines, train, and return the exit status."""
         options = self._options
         chosen = dict(self._me.program.settings)
         if options.elastic and options.join_timeout != JOIN_SECONDS:
@@ -92,14 +94,15 @@ class _Launcher:
         if options.elastic:
             lighthouse.require_torchft()
         with self._resources as resources:
-            listener = addresses.listen(options.address, options.listen_port)
+            listener = addresses.open_listener(options.address, options.listen_port)
             port = listener.getsockname()[1]
             local = options.address or "127.0.0.1"
             endpoints = [
-                (a, port) for a in ([options.address] if options.address else addresses.own_addresses())
+                (a, port)
+                for a in ([options.address] if options.address else addresses.list_reachable_addresses())
             ]
-            words = commands.join_words(options, endpoints, chosen)
-            self._invite(words)
+            words = commands.make_join_args(options, endpoints, chosen)
+            self._print_join_command(words)
             remotes = RemoteLaunchers(options.ssh_command, options.ssh, words)
             resources.callback(remotes.close)
             resources.enter_context(host_store(listener, local))
@@ -109,33 +112,33 @@ class _Launcher:
             offer = Offer(self._me.id, *terms, reserved.getsockname()[1], silence)
             session = resources.enter_context(self._connect(local, port))
             session.log.post(offer)
-            session.duties += [Admission(session, offer, self._me, port), remotes.raise_if_ended]
-            check = rendezvous.await_place(session, offer, options, self._signals)
-            session.duties.remove(remotes.raise_if_ended)
+            session.callbacks += [Admission(session, offer, self._me, port), remotes.raise_if_ended]
+            check = rendezvous.await_admission(session, offer, options, self._signals)
+            session.callbacks.remove(remotes.raise_if_ended)
             return self._train(session, offer, check)
 
     def join(self, endpoints: list[addresses.Endpoint], *, again: bool) -> int:
-        """Be one of the other machines."""
-        endpoint = rendezvous.reach_first(endpoints, self._options, self._signals, again=again)
-        self._me = replace(self._me, address=addresses.training_address(source_address(endpoint[0])))
+        """Join the first machine's run, train, and return the exit status."""
+        endpoint = rendezvous.wait_for_first_machine(endpoints, self._options, self._signals, again=again)
+        self._me = replace(self._me, address=addresses.choose_training_address(source_address(endpoint[0])))
         with self._resources, self._connect(*endpoint) as session:
             offer = rendezvous.await_offer(session, endpoint, self._signals)
             session.log.post(Join(self._me.id, self._me, endpoint[0]))
             if not self._options.attached:
                 where = addresses.format_endpoints([endpoint])
-                say(f"Joining the run of {count(offer.machines, 'machine')} at {where}.")
-            check = rendezvous.await_place(session, offer, self._options, self._signals)
+                print_message(f"Joining the run of {format_count(offer.machines, 'machine')} at {where}.")
+            check = rendezvous.await_admission(session, offer, self._options, self._signals)
             return self._train(session, offer, check)
 
-    def _invite(self, words: list[str]) -> None:
+    def _print_join_command(self, words: list[str]) -> None:
         options = self._options
         self._join_line = commands.format_command(["hf-decentral", "launch", *words])
         if options.ssh:
-            say(f"Starting {', '.join(options.ssh)} through ssh.")
+            print_message(f"Starting {', '.join(options.ssh)} through ssh.")
         if missing := options.total - 1 - len(options.ssh):
             where = "it" if missing == 1 else "each"
-            say(f"Waiting for {count(missing, 'more machine')}. Run this on {where}:")
-            say(f"\n    {self._join_line}\n")
+            print_message(f"Waiting for {format_count(missing, 'more machine')}. Run this on {where}:")
+            print_message(f"\n    {self._join_line}\n")
 
     @contextmanager
     def _connect(self, address: str, port: int) -> Iterator[Session]:
@@ -149,33 +152,35 @@ class _Launcher:
                 reason = str(error).splitlines()[0].rstrip(".")
                 raise
             finally:
-                if not self._options.join and not self._signals.impatient:
+                if not self._options.join and not self._signals.kill_requested:
                     # The store ends with this launcher, and the others may not have read its last messages.
-                    session.duties.clear()
-                    wait_for(session, lambda: len(session.state.present()) <= 1, _FAREWELL_SECONDS)
+                    session.callbacks.clear()
+                    wait_for(session, lambda: len(session.state.list_present()) <= 1, _SHUTDOWN_SECONDS)
                 session.leave(reason)
 
     def _train(self, session: Session, offer: Offer, check: Check) -> int:
         options, signals = self._options, self._signals
-        rendezvous.pass_check(session, offer, check, options, signals)
+        rendezvous.await_link_check(session, offer, check, options, signals)
         me, first = session.state.machines[self._me.id], check.machines[0]
         if options.join:
             settings.check_settings(offer.settings)
         chosen, endpoint = dict(offer.settings), (first.address, offer.training_port)
-        words = commands.run_words(options, chosen)
-        flags = commands.rendezvous_flags(offer.machines, me.rank, endpoint)
+        words = commands.make_worker_args(options, chosen)
+        flags = commands.make_rendezvous_flags(offer.machines, me.rank, endpoint)
         if offer.elastic:
-            chosen |= commands.elastic_settings(endpoint, me.rank, offer.machines)
+            chosen |= commands.make_elastic_settings(endpoint, me.rank, offer.machines)
             own = self._resources.enter_context(addresses.reserve_port()).getsockname()[1]
-            flags = commands.rendezvous_flags(1, 0, ("127.0.0.1", own))
-        variables = settings.settings_environment(chosen) | addresses.interface_environment(me.address)
+            flags = commands.make_rendezvous_flags(1, 0, ("127.0.0.1", own))
+        variables = settings.make_settings_environment(chosen) | addresses.make_interface_environment(
+            me.address
+        )
         variables["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS") or str(me.cores // me.processes or 1)
         # A scheduler may signal torchrun too, which then kills the workers after this time.
         variables["PET_SHUTDOWN_TIMEOUT"] = f"{options.save_timeout:.0f}"
 
         if not options.attached:
             where = "" if offer.elastic or not options.join else f" The progress is shown on {first}."
-            say(f"Starting {count(me.processes, 'worker')} here.{where}")
+            print_message(f"Starting {format_count(me.processes, 'worker')} here.{where}")
 
         def start() -> Workers:
             return Workers(self._me.processes, flags, words, variables)

@@ -6,19 +6,19 @@ import json
 from dataclasses import asdict, dataclass, is_dataclass
 from typing import Any, get_args, get_origin, get_type_hints
 
-from hf_decentral.launch.output import printable
+from hf_decentral.launch.output import make_printable
 
 
 @dataclass(frozen=True)
 class Program:
-    """What a machine would run.
+    """The script, arguments and package versions of one machine, for comparison with the others.
 
     Attributes:
         script: the script's name, as typed.
-        digest: of the script's content, or the module's name.
+        digest: the checksum of the script, or the module's name if it has no file.
         files: digests of the configuration files that the arguments name.
-        versions: by package.
-        settings: those that the user named on this machine.
+        versions: the version of each package.
+        settings: the settings that the user gave on this machine.
     """
 
     script: str
@@ -31,13 +31,13 @@ class Program:
 
 @dataclass(frozen=True)
 class Machine:
-    """One launcher.
+    """A machine of the run, as its launcher describes it to the others.
 
     Attributes:
         id: random; a machine that returns has a new one.
-        address: the one at which gloo and NCCL will listen.
+        address: the address at which gloo and NCCL will listen.
         probe_port: an arbitrary port, at which it answers the others' probes.
-        gpus: their names; none on a machine that trains on CPUs.
+        gpus: the names of its GPUs; empty on a machine that trains on CPUs.
         rank: torchrun's node rank, or the slot with ``--elastic``; -1 until the first machine gives one.
     """
 
@@ -53,7 +53,7 @@ class Machine:
     rank: int = -1
 
     def __str__(self) -> str:
-        return printable(f"{self.host} ({self.address})" if self.address else self.host)
+        return make_printable(f"{self.host} ({self.address})" if self.address else self.host)
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class Link:
     Attributes:
         problem: why it failed; empty if it did not.
         seen_as: the prober's address, as the target saw it.
-        bits_per_second: the slower direction's; 0 if it was not measured.
+        bits_per_second: the rate of the slower direction; 0 if it was not measured.
     """
 
     problem: str = ""
@@ -74,13 +74,13 @@ class Link:
 
 @dataclass(frozen=True)
 class Offer:
-    """The first machine's terms of the run.
+    """The first machine's announcement of the run: its size, mode and settings.
 
     Attributes:
-        settings: those that the user has named there, for all workers.
+        settings: the settings that the user gave on the first machine; they apply to all workers.
         allowed: what may differ between machines.
-        training_port: that of torchrun's store, or of the lighthouse.
-        silence_seconds: after which a machine counts as lost.
+        training_port: the port of torchrun's store, or of the lighthouse.
+        silence_seconds: the time without heartbeats after which a machine counts as lost.
     """
 
     sender: str
@@ -94,7 +94,7 @@ class Offer:
 
 @dataclass(frozen=True)
 class Join:
-    """A machine asks for a place. It has reached the first machine at the address ``dialed``."""
+    """A machine's request to join the run. It has reached the first machine at the address ``dialed``."""
 
     sender: str
     machine: Machine
@@ -103,7 +103,7 @@ class Join:
 
 @dataclass(frozen=True)
 class Full:
-    """The run has no place for ``machine``."""
+    """The reply to a join request when the run has no free slot for ``machine``."""
 
     sender: str
     machine: str
@@ -111,7 +111,7 @@ class Full:
 
 @dataclass(frozen=True)
 class Check:
-    """These machines are the run, by rank. Those in ``new`` and all others now probe each other."""
+    """Announces the run's machines in rank order, and starts link probes to and from those in ``new``."""
 
     sender: str
     id: str
@@ -121,7 +121,7 @@ class Check:
 
 @dataclass(frozen=True)
 class Links:
-    """A machine's probes for a check, by target."""
+    """The results of one machine's link probes for a `Check`, by target id."""
 
     sender: str
     check: str
@@ -163,7 +163,7 @@ class Done:
 
 @dataclass(frozen=True)
 class Left:
-    """A launcher exits."""
+    """A launcher is exiting, for the given reason."""
 
     sender: str
     reason: str
@@ -171,7 +171,7 @@ class Left:
 
 @dataclass(frozen=True)
 class Lost:
-    """The first machine no longer hears from ``machine``."""
+    """The first machine has stopped receiving heartbeats from ``machine``."""
 
     sender: str
     machine: str
@@ -188,7 +188,7 @@ def encode(message: Message) -> str:
 
 
 def decode(line: bytes) -> Message | None:
-    """Return the message in a line, or None if it holds none."""
+    """Parse a line of JSON into a message. Return None if it is malformed."""
     try:
         ((name, content),) = json.loads(line).items()
         message: Message = _convert(content, _KINDS[name])

@@ -1,4 +1,4 @@
-"""What the user has asked for, checked before anything is started."""
+"""The launcher's options, validated before anything is started."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.launch.addresses import PORT
 
 COMPARED = ("versions", "script", "arguments")
-MOST_MACHINES = 256
+MAX_MACHINES = 256
 JOIN_SECONDS, SAVE_SECONDS, RESTARTS = 1800.0, 600.0, 3
 
 
@@ -20,7 +20,7 @@ class Options:
 
     Attributes:
         command: the script and its arguments.
-        settings: those given as flags, by name.
+        settings: the settings given as flags, by name.
         attached: whether the first machine has started this launcher through ssh.
     """
 
@@ -52,7 +52,7 @@ class Options:
             value = getattr(self, name)
             if value is not None and not least <= value <= most:
                 expected = f"{least} or more" if most == math.inf else f"{least} to {most}"
-                raise out_of_range(_flag(name), value, expected, "give another number")
+                raise out_of_range(_format_flag(name), value, expected, "give another number")
         if self.total <= len(self.ssh):
             expected = f"at least {len(self.ssh) + 1}: this machine and those of --ssh"
             raise out_of_range("--machines", self.machines, expected, "leave it out")
@@ -74,7 +74,7 @@ class Options:
     def misplaced_flags(self) -> list[str]:
         """The launcher's flags among the script's arguments. A script that parses none would ignore them."""
         given = {word.partition("=")[0] for word in self.command[1:]}
-        return [flag for flag in map(_flag, _DISTINCTIVE) if flag in given]
+        return [flag for flag in map(_format_flag, _LAUNCHER_ONLY_FLAGS) if flag in given]
 
     def _check_role(self) -> None:
         if not self.join and self.machines is None and not self.ssh:
@@ -87,16 +87,16 @@ class Options:
         given = [name for name in first_only if getattr(self, name)]
         if self.join and given:
             raise SettingsError(
-                f"{_flag(given[0])} was given with --join",
+                f"{_format_flag(given[0])} was given with --join",
                 "it is a flag of the first machine, and holds for the whole run",
                 "give it there, with --machines",
             )
 
 
 # Without --port, --address and the like, which many scripts have too.
-_DISTINCTIVE = ("machines", "join", "ssh", "elastic", "processes", "allow_different", "dry_run")
+_LAUNCHER_ONLY_FLAGS = ("machines", "join", "ssh", "elastic", "processes", "allow_different", "dry_run")
 _RANGES = {
-    "machines": (1, MOST_MACHINES),
+    "machines": (1, MAX_MACHINES),
     "port": (0, 65535),
     "processes": (1, math.inf),
     "max_restarts": (0, math.inf),
@@ -112,5 +112,5 @@ def _is_address(text: str) -> bool:
         return False
 
 
-def _flag(name: str) -> str:
+def _format_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"

@@ -1,4 +1,4 @@
-"""What a launcher prints. It uses standard error, and leaves standard output to the script."""
+"""Print the launcher's messages to standard error; standard output is left to the script."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from contextlib import suppress
 _COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
-def say(text: str) -> None:
+def print_message(text: str) -> None:
     """Print a message. A closed terminal or pipe must not end the launcher while its workers save."""
     with suppress(OSError):
         sys.stderr.write(f"{text}\n")
         sys.stderr.flush()
 
 
-def printable(text: str) -> str:
+def make_printable(text: str) -> str:
     """Return text from another machine without colours, and with other control characters spelled out."""
     text = _COLOURS.sub("", text)
     return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text)
 
 
-def count(number: int, noun: str) -> str:
-    """Return ``1 machine`` or ``2 machines``."""
+def format_count(number: int, noun: str) -> str:
+    """Return a number with its noun in singular or plural: ``1 machine``, ``2 machines``."""
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def format_table(rows: Sequence[Sequence[str]]) -> str:
     """Return rows of cells as aligned lines."""
-    cells = [[printable(cell) for cell in row] for row in rows]
+    cells = [[make_printable(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return "\n".join("  " + "   ".join(map(str.ljust, row, widths)).rstrip() for row in cells)

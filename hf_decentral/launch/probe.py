@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 
-from hf_decentral.launch.addresses import CONNECT_SECONDS, describe_error, listen
+from hf_decentral.launch.addresses import CONNECT_SECONDS, describe_error, open_listener
 from hf_decentral.launch.messages import Link, Machine
 
 STALLS = "small packets pass and large ones do not"
@@ -31,7 +31,7 @@ class ProbeServer:
 
     def __init__(self, me: str) -> None:
         self._me = me.encode()
-        self._listener = listen("", 0)
+        self._listener = open_listener("", 0)
         self.port: int = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, name="probes", daemon=True).start()
 
@@ -50,7 +50,7 @@ class ProbeServer:
         with connection, suppress(OSError, ValueError):
             connection.settimeout(CONNECT_SECONDS)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            request = _read(connection, len(self._me) + 1)
+            request = _receive_exactly(connection, len(self._me) + 1)
             if request[:-1] != self._me:
                 return
             _write_field(connection, peer[0].removeprefix("::ffff:"))
@@ -67,7 +67,7 @@ class ProbeServer:
 def probe_links(targets: Sequence[Machine], *, rates: bool) -> dict[str, Link]:
     """Return the link to each target, by its id. Rates are measured one after the other."""
     with ThreadPoolExecutor(len(targets) or 1) as pool:
-        links = dict(zip((target.id for target in targets), pool.map(_probe, targets), strict=True))
+        links = dict(zip((target.id for target in targets), pool.map(_probe_link, targets), strict=True))
     if rates and not any(link.problem for link in links.values()):
         for target in targets:
             seconds = min(_RATE_SECONDS, _ALL_RATES_SECONDS / 2 / len(targets))
@@ -88,24 +88,24 @@ def _connect(target: Machine, mode: bytes) -> tuple[socket.socket, str]:
         raise
 
 
-def _probe(target: Machine) -> Link:
+def _probe_link(target: Machine) -> Link:
     try:
         connection, seen_as = _connect(target, _ECHO)
     except OSError as error:
         return Link(describe_error(error))
     with connection:
         try:
-            round_trip = min(_echo(connection, 1) for _ in range(3))
-            _echo(connection, _LARGE)
+            round_trip = min(_time_echo(connection, 1) for _ in range(3))
+            _time_echo(connection, _LARGE)
         except OSError as error:
             return Link(STALLS if isinstance(error, TimeoutError) else describe_error(error), seen_as)
     return Link("", seen_as, round_trip)
 
 
-def _echo(connection: socket.socket, size: int) -> float:
+def _time_echo(connection: socket.socket, size: int) -> float:
     began = time.perf_counter()
     connection.sendall(bytes(size))
-    _read(connection, size)
+    _receive_exactly(connection, size)
     return time.perf_counter() - began
 
 
@@ -142,7 +142,7 @@ def _measure_rate(connection: socket.socket, seconds: float) -> float:
     return rate
 
 
-def _read(connection: socket.socket, size: int) -> bytes:
+def _receive_exactly(connection: socket.socket, size: int) -> bytes:
     data = b""
     while len(data) < size:
         if not (part := connection.recv(size - len(data))):
@@ -156,4 +156,4 @@ def _write_field(connection: socket.socket, text: str) -> None:
 
 
 def _read_field(connection: socket.socket) -> str:
-    return _read(connection, _FIELD).decode(errors="replace").strip()
+    return _receive_exactly(connection, _FIELD).decode(errors="replace").strip()

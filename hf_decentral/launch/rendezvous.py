@@ -1,4 +1,4 @@
-"""From the first connection to a checked place in the run."""
+"""Connect to the first machine, wait for a rank in the run, and pass the checks before training."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from hf_decentral.launch.addresses import REFUSED, Endpoint, find_endpoint, form
 from hf_decentral.launch.checks import LOWER_MTU, find_problems, format_machines
 from hf_decentral.launch.messages import Check, Offer
 from hf_decentral.launch.options import Options
-from hf_decentral.launch.output import count, say
+from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, Session
 from hf_decentral.launch.signals import Signals
 
 _UNREACHABLE_SECONDS = 6.0
 _CHECK_SECONDS = 20.0
 # The log of the store is the first thing that needs full packets.
-_CURE_FOR_SILENCE = f"look at its output. If it was running, large packets may be lost: {LOWER_MTU}"
+_SILENCE_ADVICE = f"look at its output. If it was running, large packets may be lost: {LOWER_MTU}"
 
 
-def reach_first(
+def wait_for_first_machine(
     endpoints: Sequence[Endpoint], options: Options, signals: Signals, *, again: bool
 ) -> Endpoint:
     """Return the endpoint at which the first machine listens, and wait for it if it has not started.
@@ -46,7 +46,7 @@ def reach_first(
             )
         if may_come and not told:
             told = True
-            say(
+            print_message(
                 f"Waiting for the first machine: nothing listens at {format_endpoints(endpoints)} yet, or "
                 "its firewall rejects that port."
             )
@@ -55,7 +55,7 @@ def reach_first(
 
 
 def await_offer(session: Session, endpoint: Endpoint, signals: Signals) -> Offer:
-    """Return the terms of the run."""
+    """Wait for the first machine's `Offer`, which describes the run, and return it."""
     deadline = time.monotonic() + SILENT_BEFORE_TRAINING
     while session.state.offer is None:
         session.poll()
@@ -69,7 +69,7 @@ def await_offer(session: Session, endpoint: Endpoint, signals: Signals) -> Offer
     return session.state.offer
 
 
-def await_place(session: Session, offer: Offer, options: Options, signals: Signals) -> Check:
+def await_admission(session: Session, offer: Offer, options: Options, signals: Signals) -> Check:
     """Wait until all machines have joined, and return the check in which this one is new."""
     state = session.state
     deadline = time.monotonic() + (options.join_timeout if offer.sender == session.me else math.inf)
@@ -77,8 +77,8 @@ def await_place(session: Session, offer: Offer, options: Options, signals: Signa
         _raise_if_cut_off(session, offer)
         if session.me in state.refused:
             raise LaunchError(
-                f"the run has no place for this machine: it has its {count(offer.machines, 'machine')}, or "
-                "has ended",
+                f"the run has no place for this machine: it has its "
+                f"{format_count(offer.machines, 'machine')}, or has ended",
                 "a machine joins before training, or takes a lost one's place in a run with --elastic",
                 "start the run again with a larger --machines, or start another run with another --port",
             )
@@ -94,8 +94,10 @@ def await_place(session: Session, offer: Offer, options: Options, signals: Signa
     return checks[0]
 
 
-def pass_check(session: Session, offer: Offer, check: Check, options: Options, signals: Signals) -> None:
-    """Wait for the probes, show the table, and raise what keeps this machine from training."""
+def await_link_check(
+    session: Session, offer: Offer, check: Check, options: Options, signals: Signals
+) -> None:
+    """Wait for all link probes, print the table of machines, and raise if this machine cannot train."""
     state, deadline = session.state, time.monotonic() + _CHECK_SECONDS
     while silent := [m for m in check.machines if m.id not in state.links.get(check.id, {})]:
         _raise_if_cut_off(session, offer)
@@ -107,24 +109,24 @@ def pass_check(session: Session, offer: Offer, check: Check, options: Options, s
             raise LaunchError(
                 f"machine {machine} did not finish the check: {state.gone.get(machine.id, 'it is silent')}",
                 "every machine probes its links to the others before training",
-                _CURE_FOR_SILENCE,
+                _SILENCE_ADVICE,
             )
         session.poll()
         signals.exit_if_received()
     links = state.links[check.id]
     if not options.attached:
-        say(format_machines(check, links))
+        print_message(format_machines(check, links))
     if problems := find_problems(offer, check, links):
         for problem in problems[:-1]:
-            say(f"{type(problem).__name__}: {problem}")
+            print_message(f"{type(problem).__name__}: {problem}")
         raise problems[-1]
 
 
 def _raise_if_cut_off(session: Session, offer: Offer) -> None:
-    reason = session.state.gone.get(offer.sender) or session.lost_contact(SILENT_BEFORE_TRAINING)
+    reason = session.state.gone.get(offer.sender) or session.describe_lost_contact(SILENT_BEFORE_TRAINING)
     if reason:
         raise LaunchError(
             f"the first machine was lost before training: {reason}",
             "it runs until the end of the run",
-            _CURE_FOR_SILENCE,
+            _SILENCE_ADVICE,
         )

@@ -10,12 +10,12 @@ from pathlib import Path
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.messages import Program
 from hf_decentral.launch.options import Options
-from hf_decentral.launch.versions import checksum, find_versions
+from hf_decentral.launch.versions import compute_checksum, find_versions
 from hf_decentral.run.lookup import find_module, require_file
 
 _CONFIGURATION_SUFFIXES = (".yaml", ".yml", ".json", ".toml")
 _LARGEST_CONFIGURATION = 1 << 20
-# Under torchrun, these commands and modules would start a whole run in every worker. Each has what to write.
+# Under torchrun, these commands and modules would start a whole run in every worker. The values replace them.
 _LAUNCHERS = {
     **dict.fromkeys(("trl", "trl.cli"), "-m trl.scripts.sft ARGS"),
     **dict.fromkeys(("llamafactory-cli", "lmf", "llamafactory.cli"), "-m llamafactory.launcher FILE.yaml"),
@@ -25,7 +25,7 @@ _LAUNCHERS = {
 
 
 def find_script(options: Options) -> list[str]:
-    """Return the words by which ``hf_decentral.run`` finds the script: a path, or ``-m`` and a module.
+    """Return the arguments that name the script for ``hf_decentral.run``: a path, or ``-m`` and a module.
 
     Raises:
         LaunchError: there is no such script or module, or it is a launcher.
@@ -51,7 +51,7 @@ def describe_program(options: Options) -> Program:
     find_script(options)
     name, *arguments = options.command
     path = find_module(name).origin if options.module else name
-    digest = checksum(Path(path)) if path and os.path.isfile(path) else name
+    digest = compute_checksum(Path(path)) if path and os.path.isfile(path) else name
     return Program(name, digest, arguments, _digest_configurations(arguments), find_versions(), {})
 
 
@@ -61,5 +61,5 @@ def _digest_configurations(arguments: list[str]) -> dict[str, str]:
         name = word.partition("=")[2] if word.startswith("-") else word
         with suppress(OSError):
             if name.endswith(_CONFIGURATION_SUFFIXES) and os.path.getsize(name) <= _LARGEST_CONFIGURATION:
-                digests[name] = checksum(Path(name))
+                digests[name] = compute_checksum(Path(name))
     return digests

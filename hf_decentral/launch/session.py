@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from hf_decentral.launch import messages
 from hf_decentral.launch.messages import Check, Failure, Join, Link, Machine, Message, Offer, Stop, Success
-from hf_decentral.launch.output import printable
+from hf_decentral.launch.output import make_printable
 from hf_decentral.launch.probe import probe_links
 from hf_decentral.launch.store import SharedLog
 
@@ -20,11 +20,11 @@ SILENT_BEFORE_TRAINING = 10.0
 
 @dataclass
 class RunState:
-    """What the messages so far say. Machines are named by their ids.
+    """The state of the run, built from the messages so far. Machines are keyed by their ids.
 
     Attributes:
-        joins: the machines that wait for a place.
-        machines: all that ever had a place.
+        joins: the machines that wait to be admitted.
+        machines: all machines that were ever admitted.
         links: by check, prober and target.
         gone: why each machine has left or was lost.
     """
@@ -41,12 +41,12 @@ class RunState:
     done: set[str] = field(default_factory=set)
     gone: dict[str, str] = field(default_factory=dict)
 
-    def present(self) -> list[Machine]:
-        """Return the machines that have a place and are still there."""
+    def list_present(self) -> list[Machine]:
+        """Return the admitted machines that have neither left nor been lost."""
         return [machine for machine in self.machines.values() if machine.id not in self.gone]
 
     def apply(self, message: Message) -> None:
-        """Take a message into account."""
+        """Update the state with one message."""
         match message:
             case Offer():
                 self.offer = self.offer or message
@@ -74,42 +74,42 @@ class RunState:
             case messages.Left() | messages.Lost():
                 machine = message.machine if isinstance(message, messages.Lost) else message.sender
                 self.joins.pop(machine, None)
-                self.gone.setdefault(machine, printable(message.reason))
+                self.gone.setdefault(machine, make_printable(message.reason))
 
 
 class Session:
-    """A launcher's part in a run, from its connection to the store until it leaves.
+    """A launcher's connection to a run: the shared message log, and the state built from it.
 
     Attributes:
-        duties: called after each poll. The first machine admits the others in one.
+        callbacks: called after each poll. On the first machine, one of them admits the others.
     """
 
     def __init__(self, address: str, port: int, me: str) -> None:
         self.me = me
         self.state = RunState()
         self.log = SharedLog(address, port, me)
-        self.duties: list[Callable[[], None]] = []
+        self.callbacks: list[Callable[[], None]] = []
 
     def poll(self) -> None:
-        """Wait a moment, and take the new messages into account."""
+        """Sleep briefly, apply the new messages to the state, and run the callbacks."""
         time.sleep(POLL_SECONDS)
         for message in self.log.receive():
             self.state.apply(message)
             if isinstance(message, Check) and self.me in (machine.id for machine in message.machines):
                 threading.Thread(target=self._probe, args=(message,), daemon=True).start()
-        for duty in self.duties:
-            duty()
+        for callback in self.callbacks:
+            callback()
 
-    def lost_contact(self, limit: float) -> str:
-        """Return why this machine is cut off from the first one, or nothing if it is not."""
+    def describe_lost_contact(self, limit: float) -> str:
+        """Return why this machine has lost contact with the first one, or "" if it has not."""
         if self.log.broken:
             return "its launcher has ended"
-        if self.log.store_silence() > limit:
+        if self.log.seconds_since_response() > limit:
             return f"it has not answered for {limit:g} s"
         return "it has given up on this machine" if self.me in self.state.gone else ""
 
     def leave(self, reason: str) -> None:
-        """Tell the others, and disconnect."""
+        """Announce that this machine leaves, and disconnect."""
         self.log.post(messages.Left(self.me, reason))
         self.log.close()
 

@@ -1,6 +1,6 @@
-"""The settings that the user has named, on their way to the workers.
+"""Collect and validate the user's settings, and pass them to the workers as environment variables.
 
-``hf_decentral.plugin`` knows the settings and imports Accelerate, so it is loaded only if one is named.
+``hf_decentral.config`` is slow to import, so it is loaded only if a setting is given.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ FILES = ("cluster", "write_cluster")
 
 _PREFIX = "DECENTRAL_"
 _ELASTIC = ("lighthouse", "slot", "slots")
-# Only a worker knows what the script's arguments and code name, so it applies this default itself.
+# Only a worker sees the settings in the script's arguments and code, so it applies this default itself.
 _DEFAULT = {f"{_PREFIX}DEFAULT_AVERAGING": "int4"}
 
 
 def parse_assignments(assignments: Sequence[str]) -> dict[str, str]:
-    """Return the ``NAME=VALUE`` words of ``--set`` by name."""
+    """Parse the ``NAME=VALUE`` arguments of ``--set`` into a dict."""
     settings = {}
     for assignment in assignments:
         name, _, value = assignment.partition("=")
@@ -32,7 +32,7 @@ def parse_assignments(assignments: Sequence[str]) -> dict[str, str]:
     return settings
 
 
-def find_named(flags: Mapping[str, str]) -> dict[str, str]:
+def collect_settings(flags: Mapping[str, str]) -> dict[str, str]:
     """Return the checked settings of the launcher's flags, the environment and ``DECENTRAL_CONFIG``."""
     named = {}
     if any(name.startswith(_PREFIX) for name in os.environ):
@@ -59,7 +59,7 @@ def check_settings(settings: Mapping[str, str]) -> None:
         check_values(values)
 
 
-def settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
+def make_settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that carry the settings to the workers. ``optim`` is a flag instead."""
     variables = {f"{_PREFIX}{name.upper()}": value for name, value in settings.items() if name != "optim"}
     return variables if settings.keys() & {"topology", "algorithm"} else _DEFAULT | variables

@@ -1,4 +1,4 @@
-"""The signals that a launcher has received."""
+"""Record the signals that a launcher receives."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ class Signals:
 
     Attributes:
         received: the signal for the workers, or 0. SIGHUP counts as SIGTERM, on which they save.
-        impatient: whether a Ctrl-C has followed the first signal.
+        kill_requested: whether a Ctrl-C has followed the first signal, to kill the workers at once.
     """
 
     def __init__(self) -> None:
         self.received = 0
-        self.impatient = False
+        self.kill_requested = False
         self._since = 0.0
         self._previous: dict[int, Any] = {}
 
@@ -39,9 +39,9 @@ class Signals:
             self.received = int(signal.SIGTERM if number == signal.SIGHUP else number)
             self._since = time.monotonic()
         elif number == signal.SIGINT and time.monotonic() - self._since > _DUPLICATE_SECONDS:
-            self.impatient = True
+            self.kill_requested = True
 
     def exit_if_received(self) -> None:
-        """Exit as a shell expects after a signal. For the time in which there is nothing to save."""
+        """Exit with status 128 plus the signal, if one was received. Use while there is nothing to save."""
         if self.received:
             raise SystemExit(128 + self.received)

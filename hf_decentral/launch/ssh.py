@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.launch.output import printable, say
+from hf_decentral.launch.output import make_printable, print_message
 from hf_decentral.launch.workers import start_child
 
 _TARGET = re.compile(r"(?P<host>[^\s:\[-][^\s:\[]*|([^\s:\[-][^\s:\[]*@)?\[[^\s\]]+\])(:(?P<folder>.+))?")
@@ -23,10 +23,10 @@ _SSH_FAILED = 255
 _OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=15", "ServerAliveCountMax=8")
 
 
-def ssh_command(ssh: str, target: str, words: Sequence[str]) -> list[str]:
+def make_ssh_command(ssh: str, target: str, words: Sequence[str]) -> list[str]:
     """Return the command that runs ``hf-decentral launch WORDS`` on ``[USER@]HOST[:FOLDER]``.
 
-    The folder defaults to this one. Python is the one at this path, or else that of ``hf-decentral`` on PATH.
+    The folder defaults to this one. It uses the same Python path as here, or else ``hf-decentral`` on PATH.
     """
     parts = _TARGET.fullmatch(target)
     if parts is None:
@@ -62,15 +62,17 @@ class RemoteLaunchers:
     """
 
     def __init__(self, ssh: str, targets: Sequence[str], words: Sequence[str]) -> None:
-        commands = [ssh_command(ssh, target, words) for target in targets]
+        commands = [make_ssh_command(ssh, target, words) for target in targets]
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         self._clients = [(t, start_child(c, **streams)) for t, c in zip(targets, commands, strict=True)]
-        self._threads = [threading.Thread(target=_show, args=pair, daemon=True) for pair in self._clients]
+        self._threads = [
+            threading.Thread(target=_relay_output, args=pair, daemon=True) for pair in self._clients
+        ]
         for thread in self._threads:
             thread.start()
 
     def raise_if_ended(self) -> None:
-        """Raise a LaunchError if a launcher has ended. For the time before training."""
+        """Raise a LaunchError if a launcher has exited. Call it only before training starts."""
         for (target, client), thread in zip(self._clients, self._threads, strict=True):
             if client.poll() is None:
                 continue
@@ -96,8 +98,8 @@ class RemoteLaunchers:
             client.wait()
 
 
-def _show(target: str, client: subprocess.Popen[bytes]) -> None:
+def _relay_output(target: str, client: subprocess.Popen[bytes]) -> None:
     host = target.rpartition("@")[2] if "[" in target else target.partition(":")[0].rpartition("@")[2]
     for line in client.stdout or ():
         text = line.decode(errors="replace").rstrip().rpartition("\r")[2]
-        say(printable(f"[{host}] {text}"))
+        print_message(make_printable(f"[{host}] {text}"))

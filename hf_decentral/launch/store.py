@@ -81,12 +81,12 @@ class SharedLog:
         while self._inbox:
             yield self._inbox.popleft()
 
-    def store_silence(self) -> float:
+    def seconds_since_response(self) -> float:
         """Return the seconds since the store last answered."""
         return time.monotonic() - self._answered_at
 
-    def silence(self, launcher: str) -> float:
-        """Return the seconds for which a watched launcher's heartbeats were seen to stand still."""
+    def seconds_since_heartbeat(self, launcher: str) -> float:
+        """Return the seconds since a watched launcher's last heartbeat, as of the store's last answer."""
         answered_at = self._answered_at
         return answered_at - self._beats.get(launcher, (0, answered_at))[1]
 

@@ -11,7 +11,7 @@ from textwrap import indent
 
 from hf_decentral.launch.messages import Done, Failure, Offer, Stop, Success
 from hf_decentral.launch.options import Options
-from hf_decentral.launch.output import printable, say
+from hf_decentral.launch.output import make_printable, print_message
 from hf_decentral.launch.session import Session
 from hf_decentral.launch.signals import Signals
 from hf_decentral.launch.workers import Exit, Workers
@@ -38,7 +38,7 @@ def describe_failure(session: Session, failure: Failure) -> str:
     """Return which worker failed where, and its last output."""
     where = session.state.machines[failure.sender]
     output = indent(f":\n{failure.output}", "    ").lstrip() if failure.output else "."
-    return printable(f"On {where}, {failure.ending}{output}")
+    return make_printable(f"On {where}, {failure.ending}{output}")
 
 
 def wait_for(session: Session, condition: Callable[[], object], seconds: float) -> None:
@@ -49,7 +49,7 @@ def wait_for(session: Session, condition: Callable[[], object], seconds: float) 
 
 
 def read_stop_signal(end: Exit) -> int:
-    """Return the signal on which a worker has exited by itself, with the status 128 plus its number; or 0."""
+    """Return the signal that a worker handled before exiting with status 128 plus its number, or 0."""
     return end.status - 128 if end.status - 128 in STOP_SIGNALS else 0
 
 
@@ -75,14 +75,14 @@ class Supervisor:
         self._remind_at: float | None = None
 
     def run(self, start: Callable[[], Workers]) -> int:
-        """Return the launcher's exit status."""
+        """Start the workers, watch them until the run ends, and return the launcher's exit status."""
         workers = start()
         try:
             status, verdict = self._watch(workers)
         finally:
             workers.kill()
         if verdict and not (self._options.attached and not self._session.log.broken):
-            say(verdict)
+            print_message(verdict)
         return status
 
     def _watch(self, workers: Workers) -> tuple[int, str]:
@@ -90,21 +90,21 @@ class Supervisor:
         while True:
             self._session.poll()
             self._follow_signals(workers)
-            self._report(workers)
-            self._remind_of_early_exit()
+            self._post_exits(workers)
+            self._warn_of_early_exit()
             if self._stop and state.done >= state.machines.keys():
                 return 128 + self._stop.signal, _describe_stop(self._stop, workers.poll())
             if state.done >= state.machines.keys():
                 return 0, "The run has finished on all machines."
-            if self._signals.impatient:
+            if self._signals.kill_requested:
                 self._session.log.post(Stop(self._session.me, int(signal.SIGINT), True))
-            if self._signals.impatient or any(other.at_once for other in state.stops):
+            if self._signals.kill_requested or any(other.at_once for other in state.stops):
                 return 128 + signal.SIGINT, "Stopped at once by a second Ctrl-C. Earlier checkpoints remain."
             if time.monotonic() > self._deadline:
                 seconds = self._options.save_timeout
                 return FAILED, f"The workers were killed {seconds:g} s after the signal; see --save-timeout."
             if state.failures or self._own or self._describe_loss():
-                return FAILED, self._fail(workers)
+                return FAILED, self._abort_run(workers)
 
     def _follow_signals(self, workers: Workers) -> None:
         if self._stop:
@@ -120,9 +120,11 @@ class Supervisor:
             workers.signal(self._stop.signal)
             name, where = signal.Signals(self._stop.signal).name, self._state.machines[self._stop.sender]
             if not self._options.attached:
-                say(f"\n{name} on {where}: waiting for the workers to save. A second Ctrl-C kills them.")
+                print_message(
+                    f"\n{name} on {where}: waiting for the workers to save. A second Ctrl-C kills them."
+                )
 
-    def _report(self, workers: Workers) -> None:
+    def _post_exits(self, workers: Workers) -> None:
         ended, exits = workers.have_ended(), workers.poll()
         for end in exits[self._seen :]:
             failure = Failure(self._session.me, end.describe(), end.excerpt())
@@ -139,33 +141,35 @@ class Supervisor:
 
     def _describe_first_success(self) -> str:
         first = self._state.successes[0]
-        return printable(f"On {self._state.machines[first.sender]}, {first.ending}")
+        return make_printable(f"On {self._state.machines[first.sender]}, {first.ending}")
 
-    def _remind_of_early_exit(self) -> None:
-        """Say once that a worker is gone. torch would wait for it in silence, for 30 minutes by default."""
+    def _warn_of_early_exit(self) -> None:
+        """Warn once that a worker has exited early. torch would wait silently, 30 minutes by default."""
         if not self._state.successes or self._stop or self._options.attached:
             return
         self._remind_at = self._remind_at or time.monotonic() + _EARLY_SECONDS
         if time.monotonic() > self._remind_at:
             self._remind_at = math.inf
-            say(f"{self._describe_first_success()}, and others still run. If they wait for it, press Ctrl-C.")
+            print_message(
+                f"{self._describe_first_success()}, and others still run. If they wait for it, press Ctrl-C."
+            )
 
     def _describe_loss(self) -> str:
         state, session = self._state, self._session
         lost = {key: why for key, why in state.gone.items() if key in state.machines and key != session.me}
-        if reason := session.lost_contact(self._offer.silence_seconds):
+        if reason := session.describe_lost_contact(self._offer.silence_seconds):
             lost = {self._offer.sender: reason}
         else:
             lost = {key: why for key, why in lost.items() if key not in state.done}
         return next((f"Machine {state.machines[key]} was lost: {why}." for key, why in lost.items()), "")
 
-    def _fail(self, workers: Workers) -> str:
+    def _abort_run(self, workers: Workers) -> str:
         """End the workers, and return the cause as far as it is known by then."""
         state, session = self._state, self._session
 
         def cause_is_known() -> bool:
-            self._report(workers)
-            return bool(find_cause(state.failures) or self._describe_loss() or self._signals.impatient)
+            self._post_exits(workers)
+            return bool(find_cause(state.failures) or self._describe_loss() or self._signals.kill_requested)
 
         wait_for(session, cause_is_known, _CAUSE_SECONDS)
         failures = state.failures or self._own

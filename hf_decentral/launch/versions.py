@@ -1,4 +1,4 @@
-"""The versions that must be equal on all machines."""
+"""Find the package versions, which must be equal on all machines."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 _PACKAGE = Path(__file__).resolve().parents[1]
 
 
-def checksum(*paths: Path) -> str:
+def compute_checksum(*paths: Path) -> str:
     """Return a short digest of text files, whatever their line endings."""
     total = hashlib.sha256()
     for path in paths:
@@ -22,7 +22,7 @@ def find_versions() -> dict[str, str]:
     versions = {name: _find_version(name) for name in ("hf-decentral", "torch", "transformers", "accelerate")}
     bundled = (_PACKAGE / "_scripts", _PACKAGE / "_docs")  # only a wheel has these
     sources = [path for path in sorted(_PACKAGE.rglob("*.py")) if not any(map(path.is_relative_to, bundled))]
-    versions["hf-decentral"] += f" (code {checksum(*sources)})"
+    versions["hf-decentral"] += f" (code {compute_checksum(*sources)})"
     return versions
 
 

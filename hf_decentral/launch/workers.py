@@ -21,10 +21,10 @@ from typing import Any
 import psutil
 
 from hf_decentral.launch import guard
-from hf_decentral.launch.commands import protect_from_torchrun
+from hf_decentral.launch.commands import escape_for_torchrun
 
 _PR_SET_PDEATHSIG = 1
-_RELEASE_SECONDS = 2.0  # for killed workers to give their GPU memory back
+_RELEASE_SECONDS = 2.0  # for killed workers to release their GPU memory
 _TRACEBACK_LINES, _OTHER_LINES, _LINE_LENGTH = 30, 6, 500
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
 _RUNNER_FRAME = re.compile(r'^  File "(<frozen runpy>|.*/hf_decentral/run/__\w+__\.py)".*\n(    .*\n)*', re.M)
@@ -56,14 +56,14 @@ class Exit:
     output: str
 
     def describe(self) -> str:
-        """Return the ending in words."""
+        """Return a sentence that says how the process ended."""
         if self.status >= 0:
             return f"{self.process} exited with status {self.status}"
         hint = ", which often means that memory ran out" if self.status == -signal.SIGKILL else ""
         return f"{self.process} was killed by signal {-self.status} ({signal.strsignal(-self.status)}){hint}"
 
     def excerpt(self) -> str:
-        """Return the last traceback, or else the last lines. Of a progress bar only the last state counts."""
+        """Return the last traceback, or else the last lines, with only the last state of progress bars."""
         lines = [line.rstrip("\r").rpartition("\r")[2] for line in self.output.split("\n")]
         lines = [_RANK_PREFIX.sub("", line)[:_LINE_LENGTH] for line in lines if line.strip()]
         lines = _RUNNER_FRAME.sub("", "\n".join(lines)).split("\n")
@@ -72,7 +72,7 @@ class Exit:
 
 
 class Workers:
-    """Starts the workers; :meth:`kill` must follow, also after they have ended.
+    """This machine's worker processes, started under torchrun. Always call :meth:`kill` at the end.
 
     Args:
         flags: torchrun's flags for the rendezvous.
@@ -94,10 +94,10 @@ class Workers:
         torchrun = [python, "-m", "torch.distributed.run", *flags, f"--nproc-per-node={processes}"]
         torchrun += ["--max-restarts=0", f"--log-dir={folder}", "--no-python"]
         worker = [python, "-I", "-S", guard.__file__, folder, python, "-u", "-m", *words]
-        self._torchrun = start_child([*torchrun, *protect_from_torchrun(worker)], env=os.environ | variables)
+        self._torchrun = start_child([*torchrun, *escape_for_torchrun(worker)], env=os.environ | variables)
 
     def poll(self) -> list[Exit]:
-        """Return the workers that have ended, in that order; or torchrun, which ends only if it fails."""
+        """Return the exits of the workers that have ended, in order, and torchrun's if it has failed."""
         status = self._torchrun.poll()
         for rank in set(range(self._processes)) - self._exits.keys():
             with suppress(FileNotFoundError):
@@ -115,7 +115,7 @@ class Workers:
         """Send a signal to the workers, unless they have had one."""
         if not self._signalled:
             self._signalled = True
-            guard.write_whole(os.path.join(self._folder, guard.SIGNAL_FILE), str(int(number)))
+            guard.write_atomically(os.path.join(self._folder, guard.SIGNAL_FILE), str(int(number)))
 
     def kill(self) -> None:
         """Kill torchrun and everything below it."""

@@ -1,6 +1,6 @@
-"""Text: data for pretraining and translation, tokenizers, models to translate with, and scores.
+"""Data loading, tokenizers, models and metrics for pretraining and translation.
 
-data = load_text("my/folder", "bpe:2048")                        # documents, as one row of tokens
+data = load_text("my/folder", "bpe:2048")                        # documents, packed into one token array
 batches = data.batches(block_size=64, batch_size=8, worker=0, workers=4)
 
 pairs = load_pairs("en", "de")                                   # source and target, as text
@@ -9,7 +9,7 @@ model = transformer("small", vocabulary)                         # a MarianMTMod
 train = encode(pairs["train"], vocabulary)                       # input_ids, attention_mask, labels
 batches = TokenBatches(lengths(train), 4_096, worker=0, workers=4, seed=0)
 
-bleu(predictions, references, target_lang="de").score            # and meteor, in the module `metrics`
+bleu(predictions, references, target_lang="de").score            # `meteor` works alike
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ __all__ = [
     "transformer",
 ]
 
-_HOMES = {
+_EXPORTS = {
     "batches": "ContextBatches StreamBatches TokenBatches",
     "corpus": "Corpus resolve",
     "encoding": "encode language_id lengths set_languages",
@@ -60,4 +60,4 @@ _HOMES = {
     "pretraining": "TextData load_text",
     "tokenizer": "load_vocabulary",
 }
-__getattr__ = later(__name__, {name: module for module, names in _HOMES.items() for name in names.split()})
+__getattr__ = later(__name__, {name: module for module, names in _EXPORTS.items() for name in names.split()})

@@ -1,10 +1,10 @@
-"""Batches: every worker its own part, the same number for each, the order set by a seed.
+"""Batch samplers that give each worker its own data and the same number of batches.
 
-For pretraining, contexts of equal length in endless iterators of ``[batch_size, block_size]`` int64 tensors,
-with a ``state_dict`` from which another run goes on exactly where this one stopped. Because they never end,
-no worker can run out of data before another: a run stops where its number of steps says so, on all workers.
+For pretraining, `ContextBatches` and `StreamBatches` are endless iterators of ``[batch_size, block_size]``
+int64 tensors, with a ``state_dict`` for exact resuming. A *context* is one sequence of ``block_size`` tokens.
+Since the iterators never end, no worker can run out of data before another.
 
-For translation, `TokenBatches`: sentences of like length together, as many as a number of tokens allows.
+For translation, `TokenBatches` groups sentences of similar length, up to a token budget.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from hf_decentral.text.packing import Tokens, tokenize
 
 logger = logging.getLogger(__name__)
 
-Numbers = npt.NDArray[np.int64]
+IntArray = npt.NDArray[np.int64]
 
 
-def _bounds(number: int, batch_size: int | Fraction) -> tuple[int, int]:
-    """Return the first context of a batch and of the next one; batches are numbered across workers."""
+def _get_batch_range(number: int, batch_size: int | Fraction) -> tuple[int, int]:
+    """Return the start and end context of batch ``number``. Batches are numbered across all workers."""
     return int(number * batch_size), int((number + 1) * batch_size)
 
 
 class ContextBatches(Iterator[torch.Tensor]):
-    """Batches out of a row of tokens.
+    """An endless iterator over one worker's shuffled batches from a flat token array.
 
-    The row is cut into contexts. Each epoch draws one order of all contexts from the seed; step after step,
-    all workers together take the next ``workers * batch_size`` of it, each its own slice. So no context is
-    read twice in an epoch, and the union over workers does not depend on how many there are.
+    The array is split into contexts, which are shuffled in each epoch by the seed. In each step the workers
+    take the next ``workers * batch_size`` contexts, each its own slice. So no context is read twice in an
+    epoch, and the global batch does not depend on the number of workers.
 
     A fractional ``batch_size`` is a mean: with 15/2, batches have 7 or 8 contexts. This keeps a global batch
     exact when the workers do not divide it.
@@ -56,51 +56,51 @@ class ContextBatches(Iterator[torch.Tensor]):
         workers: int = 1,
         seed: int = 0,
     ) -> None:
-        """Cut ``tokens`` ``[T]`` into ``T // block_size`` contexts.
+        """Split ``tokens`` ``[T]`` into ``T // block_size`` contexts.
 
         Raises:
-            DataError: there are fewer contexts than one step of all workers takes.
+            DataError: there are fewer contexts than one global batch needs.
         """
         contexts = len(tokens) // block_size
         # An epoch holds whole cycles of batch sizes, so a step that spans two epochs has the same total.
         cycle_contexts, cycle_batches = Fraction(workers * batch_size).as_integer_ratio()
         if contexts < cycle_contexts:
-            raise _too_small("training", contexts, cycle_contexts, block_size, workers)
+            raise _too_little_text_error("training", contexts, cycle_contexts, block_size, workers)
         self.contexts: Tokens = tokens[: contexts * block_size].reshape(contexts, block_size)
         self.batch_size, self.worker, self.workers, self.seed = batch_size, worker, workers, seed
         self.per_epoch = contexts // cycle_contexts * cycle_batches
         self.epoch = self.taken = 0
-        self._order = self._draw()
+        self._order = self._shuffle_contexts()
 
-    def _draw(self) -> Numbers:
+    def _shuffle_contexts(self) -> IntArray:
         return np.random.default_rng((self.seed, self.epoch)).permutation(len(self.contexts))
 
     def __next__(self) -> torch.Tensor:
         if self.taken == self.per_epoch:
             self.epoch, self.taken = self.epoch + 1, 0
-            self._order = self._draw()
-        first, end = _bounds(self.taken * self.workers + self.worker, self.batch_size)
+            self._order = self._shuffle_contexts()
+        first, end = _get_batch_range(self.taken * self.workers + self.worker, self.batch_size)
         self.taken += 1
         rows = self.contexts[self._order[first:end]]
         return torch.from_numpy(rows.astype(np.int64))
 
     def state_dict(self) -> dict[str, Any]:
-        """The epoch, and how many of its contexts all workers together have taken."""
+        """Return the epoch, and the number of contexts that all workers together have consumed in it."""
         return {"epoch": self.epoch, "contexts": int(self.taken * self.workers * self.batch_size)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on after the contexts that were taken; with other numbers of workers, at the next whole step."""
+        """Resume after the consumed contexts. If the number of workers changed, round up to a whole step."""
         self.epoch = int(state["epoch"])
         step = self.workers * self.batch_size
         self.taken = min(self.per_epoch, -(-int(state["contexts"]) // step))
-        self._order = self._draw()
+        self._order = self._shuffle_contexts()
 
 
 class StreamBatches(Iterator[torch.Tensor]):
-    """Batches out of documents that are tokenized while they are read, for text too large to keep.
+    """An endless iterator over one worker's batches that tokenizes on the fly, for text too large to cache.
 
-    Worker ``w`` of ``W`` reads the training documents ``w, w + W, …`` in the dataset's own order, again and
-    again: shuffle the dataset before if its order means something.
+    Worker ``w`` of ``W`` reads the training documents ``w, w + W, …`` in the dataset's order, in every epoch.
+    Shuffle the dataset beforehand if its order is not random.
     """
 
     def __init__(
@@ -112,15 +112,15 @@ class StreamBatches(Iterator[torch.Tensor]):
         worker: int,
         workers: int,
     ) -> None:
-        """``shape`` is ``(batch_size, block_size)``; ``fraction`` of the documents is held out."""
+        """Start the stream. ``shape`` is ``(batch_size, block_size)``; ``fraction`` is the held-out share."""
         self.corpus, self.tokenizer, self.fraction, self.shape = corpus, tokenizer, fraction, shape
         self.worker, self.workers = worker, workers
         self.epoch = self.documents = self.taken = 0
         self.rest: list[int] = []
-        self._reader = self._read()
+        self._reader = self._read_documents()
 
-    def _read(self) -> Iterator[list[int]]:
-        """Tokens of each document of this worker, from number ``self.documents`` on; never ends."""
+    def _read_documents(self) -> Iterator[list[int]]:
+        """Yield the tokens of this worker's documents endlessly, starting at index ``self.documents``."""
         while True:
             empty = self.documents == 0
             for number, text in self.corpus.train(self.fraction, self.documents):
@@ -128,15 +128,15 @@ class StreamBatches(Iterator[torch.Tensor]):
                 if number % self.workers == self.worker and text:
                     empty = False
                     yield next(tokenize([text], self.tokenizer))
-            if empty:  # a whole epoch without a word for this worker
+            if empty:  # a whole epoch without any text for this worker
                 batch_size, block_size = self.shape
-                raise _too_small(
+                raise _too_little_text_error(
                     "training", 0, math.ceil(batch_size * self.workers), block_size, self.workers
                 )
             self.epoch, self.documents = self.epoch + 1, 0
 
     def __next__(self) -> torch.Tensor:
-        first, end = _bounds(self.taken * self.workers + self.worker, self.shape[0])
+        first, end = _get_batch_range(self.taken * self.workers + self.worker, self.shape[0])
         batch_size, block_size = end - first, self.shape[1]
         self.taken += 1
         while len(self.rest) < batch_size * block_size:
@@ -145,7 +145,7 @@ class StreamBatches(Iterator[torch.Tensor]):
         return torch.tensor(taken, dtype=torch.int64).view(batch_size, block_size)
 
     def state_dict(self) -> dict[str, Any]:
-        """The next document, and the tokens that were read and not yet given out."""
+        """Return the position in the stream, and the tokens that were read but not yet batched."""
         return {
             "epoch": self.epoch,
             "documents": self.documents,
@@ -155,28 +155,28 @@ class StreamBatches(Iterator[torch.Tensor]):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on at the next document. With another number of workers the tokens left over are dropped."""
+        """Resume at the next document. If the number of workers changed, drop the buffered tokens."""
         self.epoch, self.documents = int(state["epoch"]), int(state["documents"])
         self.taken = int(state.get("taken", 0))
         self.rest = list(state["rest"]) if state["workers"] == self.workers else []
-        self._reader = self._read()
+        self._reader = self._read_documents()
 
 
-def validation(
+def make_validation_batches(
     tokens: Tokens, block_size: int, batch_size: int, *, worker: int, workers: int, limit: int
 ) -> list[torch.Tensor]:
-    """This worker's part of the validation contexts, the same contexts in every run.
+    """Return this worker's share of the validation batches. Every run gets the same contexts.
 
     Args:
         tokens: ``[V]`` validation tokens.
-        limit: most contexts, evenly spread over the text; 0 takes all.
+        limit: the maximum number of contexts, spread evenly over the text; 0 takes all.
 
     Returns:
         Batches ``[≤ batch_size, block_size]``; one worker may have fewer than another, or none.
     """
     contexts = len(tokens) // block_size
     if contexts == 0:
-        raise _too_small("validation", 0, 1, block_size, 1)
+        raise _too_little_text_error("validation", 0, 1, block_size, 1)
     count = min(limit, contexts) if limit else contexts
     chosen = np.linspace(0, contexts - 1, count).round().astype(np.int64)[worker::workers]
     rows = tokens[: contexts * block_size].reshape(contexts, block_size)
@@ -184,30 +184,29 @@ def validation(
     return [torch.from_numpy(rows[chosen[start : start + batch_size]].astype(np.int64)) for start in starts]
 
 
-def first_tokens(corpus: Corpus, tokenizer: Any, fraction: float, count: int) -> Tokens:
-    """The first ``count`` validation tokens of a stream, ``[≤ count]``."""
+def read_validation_tokens(corpus: Corpus, tokenizer: Any, fraction: float, count: int) -> Tokens:
+    """Return the first ``count`` validation tokens of a streamed corpus, or fewer if it ends before."""
     tokens = itertools.chain.from_iterable(tokenize(corpus.valid(fraction), tokenizer))
     return np.fromiter(itertools.islice(tokens, count), dtype=np.uint32)
 
 
 class TokenBatches(Sampler[list[int]]):
-    """The batches of one worker, as lists of row numbers; a ``batch_sampler`` of a torch DataLoader.
+    """A ``batch_sampler`` that yields one worker's batches of row indices, each within a token budget.
 
-    The rows, sorted by length, are cut into steps of ``workers * k`` neighbours, with ``k`` as large as the
-    tokens allow, and dealt like cards: the workers of a step get about equally many rows, about equally long.
-    A row's length is that of its longer side, so a padded batch has at most ``max_tokens`` tokens on either
-    side. The order of the steps, and which of equally long rows come together, is drawn from the seed and the
-    epoch, the same on every worker.
+    Rows are sorted by length and split into steps of ``workers * k`` consecutive rows, with ``k`` as large as
+    ``max_tokens`` allows. A step's rows go to the workers round-robin, so all get batches of similar size and
+    length. A row's length is that of its longer side, so a padded batch has at most ``max_tokens`` tokens on
+    either side. The seed and the epoch shuffle the steps and the rows of equal length, alike on all workers.
 
-    Every row comes once in an epoch, with one exception: where every step holds one row for each worker, and
-    their number does not divide the rows, up to ``workers - 1`` rows come twice. A row longer than
-    ``max_tokens`` is a batch of its own.
+    Every row appears once in an epoch, with one exception: if all batches have a single row and the workers
+    do not divide the number of rows, up to ``workers - 1`` rows appear twice. A row longer than
+    ``max_tokens`` forms a batch of its own.
 
-    The loader is already this worker's: it must not be split once more.
+    The sampler is already sharded, so its DataLoader must not be sharded again.
 
     Attributes:
-        epoch: number of the epoch, from 0.
-        left_out: how many rows are longer than ``drop_longer_than``.
+        epoch: the current epoch, from 0.
+        left_out: the number of rows that were dropped for being longer than ``drop_longer_than``.
     """
 
     def __init__(
@@ -221,23 +220,23 @@ class TokenBatches(Sampler[list[int]]):
         shuffle: bool = True,
         drop_longer_than: int | None = None,
     ) -> None:
-        """Plan the steps.
+        """Split the rows into steps.
 
         Args:
-            lengths: ``[N]`` tokens of each row, or ``[N, 2]`` of its source and target (`encode.lengths`).
-            max_tokens: padded tokens of one side of one worker's batch; the paper's 25,000 are for all.
-            seed: with the epoch, sets the order.
-            shuffle: draw the order; False goes from the longest rows to the shortest.
-            drop_longer_than: leave out rows of which one side is longer.
+            lengths: the token count of each row ``[N]``, or of its source and target ``[N, 2]``.
+            max_tokens: the limit on padded tokens per side and worker; the paper's 25,000 are global.
+            seed: seeds the shuffle, together with the epoch.
+            shuffle: if False, batches go from the longest rows to the shortest.
+            drop_longer_than: drop the rows whose source or target has more tokens than this.
 
         Raises:
-            DataError: fewer rows than workers.
-            SettingsError: a number out of range.
+            DataError: there are fewer rows than workers.
+            SettingsError: ``max_tokens`` or ``worker`` is out of range.
         """
         if max_tokens < 1:
             raise out_of_range("max_tokens", max_tokens, "at least 1", "4096 is usual")
         if not 0 <= worker < workers:
-            raise out_of_range("worker", worker, f"0 to {workers - 1}", "each worker gives its own")
+            raise out_of_range("worker", worker, f"0 to {workers - 1}", "pass this worker's rank")
         longest = np.asarray(lengths, dtype=np.int64)
         longest = longest.max(axis=1) if longest.ndim == 2 else longest
         rows = np.arange(len(longest))
@@ -247,38 +246,38 @@ class TokenBatches(Sampler[list[int]]):
         if len(rows) < workers:
             raise DataError(
                 f"the number of training pairs is {len(rows)} ({self.left_out} longer ones were left out)",
-                f"each of {workers} workers takes at least one in every step",
+                f"each of {workers} workers needs at least one pair in every step",
                 "give more pairs, or start fewer workers",
             )
         self.worker, self.workers, self.seed, self.shuffle = worker, workers, seed, shuffle
         self.epoch = 0
-        self._rows: Numbers = rows
-        self._lengths: Numbers = longest[rows]
-        self._steps = _cut(np.sort(self._lengths)[::-1], max_tokens, workers)
+        self._rows: IntArray = rows
+        self._lengths: IntArray = longest[rows]
+        self._steps = _split_into_steps(np.sort(self._lengths)[::-1], max_tokens, workers)
         if alone := int((self._lengths > max_tokens).sum()):
-            logger.warning("%d pairs are longer than max_tokens=%d: batches of their own", alone, max_tokens)
+            logger.warning("%d pairs are longer than max_tokens=%d and are batched alone", alone, max_tokens)
 
     def set_epoch(self, epoch: int) -> None:
-        """Choose the order that the next iteration takes."""
+        """Set the epoch, which seeds the shuffle of the next iteration."""
         self.epoch = epoch
 
     def __len__(self) -> int:
-        """Batches of one epoch; the same for every epoch and every worker."""
+        """Return the number of batches in an epoch, which is the same for all epochs and workers."""
         return len(self._steps)
 
     def __iter__(self) -> Iterator[list[int]]:
         generator = np.random.default_rng((self.seed, self.epoch))
         count = len(self._rows)
         drawn = generator.permutation(count) if self.shuffle else np.arange(count)
-        # Stable: equally long rows stay in the order that was drawn.
+        # A stable sort keeps rows of equal length in their shuffled order.
         order = drawn[np.argsort(-self._lengths[drawn], kind="stable")]
         steps = generator.permutation(self._steps) if self.shuffle else self._steps
         for start, end in steps.tolist():
             yield self._rows[order[start + self.worker : end : self.workers]].tolist()
 
 
-def _cut(longest_first: Numbers, max_tokens: int, workers: int) -> Numbers:
-    """Cut sorted rows into steps: ``[S, 2]`` starts and ends, each of ``workers`` rows or more."""
+def _split_into_steps(longest_first: IntArray, max_tokens: int, workers: int) -> IntArray:
+    """Return the start and end ``[S, 2]`` of each step in the sorted rows, with at least ``workers`` rows."""
     fits = np.maximum(max_tokens // np.maximum(longest_first, 1), 1).tolist()
     rows = len(fits)
     starts = [0]
@@ -286,14 +285,14 @@ def _cut(longest_first: Numbers, max_tokens: int, workers: int) -> Numbers:
         starts.append(starts[-1] + workers * fits[starts[-1]])
     ends = [*starts[1:], rows]
     if rows - starts[-1] < workers:
-        # Too few rows are left: the step before gives some of its own, or lends them if it has one a worker.
+        # Fill the last step from the previous one. If that has only one row per worker, repeat its rows.
         starts[-1] = rows - workers
         if fits[starts[-2]] > 1:
             ends[-2] = starts[-1]
     return np.stack([np.array(starts, np.int64), np.array(ends, np.int64)], axis=1)
 
 
-def _too_small(part: str, contexts: int, needed: int, block_size: int, workers: int) -> DataError:
+def _too_little_text_error(part: str, contexts: int, needed: int, block_size: int, workers: int) -> DataError:
     return DataError(
         f"the {part} text makes {contexts} contexts of {block_size} tokens",
         f"one step of {workers} worker{'s' if workers > 1 else ''} takes {needed}",

@@ -13,8 +13,8 @@ TEXT_ADVICE = "name the column that holds the text with --text_column"
 TRANSLATION = "translation"
 
 
-class Number(str):
-    """The text of a cell that a JSON file holds as a number."""
+class NumericText(str):
+    """A cell's text, marked as having been a number in the JSON file."""
 
 
 class JsonFloat(float):
@@ -26,13 +26,13 @@ class JsonFloat(float):
 
 @dataclass(frozen=True)
 class Columns:
-    """The columns to read.
+    """The columns to read from each row of a dataset.
 
     Attributes:
-        names: as the user gave them.
-        languages: the names are language codes, so ``en`` serves for ``en_XX``, and they may be nested in a
-            ``translation`` column.
-        advice: what an error tells the user to do about a missing one.
+        names: the column names, as the user gave them.
+        languages: whether the names are language codes. Then ``en_XX`` also matches a column ``en``, and the
+            columns may be nested in a ``translation`` column.
+        advice: the last line of the error for a missing column.
     """
 
     names: tuple[str, ...]
@@ -40,17 +40,17 @@ class Columns:
     advice: str = TEXT_ADVICE
 
     def find(self, name: str, keys: Collection[str]) -> str:
-        """Return the key that stands for ``name``, or ``name`` itself if no single one does."""
+        """Return the key that matches ``name`` regardless of case, or ``name`` if none or several do."""
         if name in keys:
             return name
         for wanted in (name, re.split("[_-]", name)[0]) if self.languages else (name,):
-            found = [key for key in keys if _fold(key) == _fold(wanted)]
+            found = [key for key in keys if _normalize_name(key) == _normalize_name(wanted)]
             if len(found) == 1:
                 return found[0]
         return name
 
     def present(self, keys: Collection[str]) -> list[str]:
-        """Return the keys that `texts` may read."""
+        """Return those of ``keys`` that are needed to read the columns."""
         names = (*self.names, TRANSLATION) if self.languages else self.names
         return sorted({self.find(name, keys) for name in names}.intersection(keys))
 
@@ -58,33 +58,33 @@ class Columns:
         """Return the row's text in each of the columns.
 
         Args:
-            row: its cells by name.
-            place: names the row in errors.
-            numbers: return JSON numbers as `Number` instead of refusing them.
+            row: the cells by column name.
+            place: the row's location, for error messages.
+            numbers: return JSON numbers as `NumericText` instead of refusing them.
         """
         nested = row.get(self.find(TRANSLATION, row)) if self.languages else None
         kind, cells = ("language", nested) if isinstance(nested, dict) else ("column", row)
         keys = [self.find(name, cells) for name in self.names]
         return [
-            (numbers and _spell_number(cells.get(key))) or text_of(cells, key, place, kind, self.advice)
+            (numbers and _number_to_text(cells.get(key))) or get_text(cells, key, place, kind, self.advice)
             for key in keys
         ]
 
 
-def _spell_number(value: Any) -> Number | None:
+def _number_to_text(value: Any) -> NumericText | None:
     if isinstance(value, JsonFloat):
-        return Number(value.text)
-    return Number(value) if type(value) is int else None  # a bool is an int too
+        return NumericText(value.text)
+    return NumericText(value) if type(value) is int else None  # a bool is an int too
 
 
-def _fold(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return name.strip().casefold().replace("-", "_")
 
 
-def text_of(
+def get_text(
     row: Mapping[str, Any], name: str, place: str, kind: str = "column", advice: str = TEXT_ADVICE
 ) -> str:
-    """Return the text that a row holds under a name; null is blank."""
+    """Return the text in ``row[name]``, or "" for null. Raise a DataError if it is missing or not text."""
     if name not in row:
         names = ", ".join(map(repr, sorted(row))) or "none"
         raise DataError(f"{place} has no {kind} {name!r}", f"its {kind}s are {names}", advice)

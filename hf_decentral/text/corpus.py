@@ -1,6 +1,6 @@
-"""From what a user calls a dataset to its documents, split into training and validation.
+"""Resolve a dataset's name or path to its documents, split into training and validation.
 
---dataset nothing      the small text that ships with the package (not under copyright)
+no --dataset           the small text that ships with the package (not under copyright)
 --dataset my/file.txt  a local file: plain text, or a format of `readers`
 --dataset my/folder    the files below it; those named valid (or val, dev; else test) are held out
 --dataset NAME:CONFIG  a dataset of the hub, through `datasets`, downloaded whole or streamed; also a folder
@@ -17,11 +17,10 @@ from typing import Any
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, folders, hub, readers
-from hf_decentral.text.columns import Columns, text_of
+from hf_decentral.text.columns import Columns, get_text
 from hf_decentral.text.hub import ALIASES, load_splits
-from hf_decentral.text.readers import records
 
-__all__ = ["ALIASES", "Corpus", "documents", "empty", "load_splits", "records", "resolve", "text_of"]
+__all__ = ["ALIASES", "Corpus", "empty_dataset_error", "load_splits", "read_documents", "resolve"]
 
 TINY = Path(__file__).parent / "tiny" / "text.txt"
 # Beside files like these, CSV and JSON files are usually metadata, and are not read.
@@ -30,15 +29,15 @@ SUFFIXES = (".txt", ".jsonl", ".parquet")
 MARKDOWN = (".md", ".markdown")
 # Splits to validate on, the best first; test data serves where there is no other.
 HELD_OUT = ("validation", "valid", "val", "dev", "test")
-# Ends the fingerprint of local files. Raise it when the same files would give other documents or splits.
+# Part of the fingerprint of local files. Increase it when the same files would give other documents.
 READER_VERSION = " reader 2"
 
 _FORMATS = "a .txt, .md, .jsonl, .json, .csv, .tsv (also .gz, .bz2, .xz) or .parquet file"
 
-# A plain text file says nothing of where its documents end. It is cut at the first blank line after this
-# many characters, so that some of it can be held out for validation.
+# Plain text has no document boundaries. It is split at the first blank line after this many characters, so
+# that some of it can be held out for validation.
 DOCUMENT_CHARACTERS = 8_000
-# A longer line of it is read in pieces: a file without any line end must not be read into memory whole.
+# Longer lines are read in chunks, so that a file without line ends is not loaded into memory at once.
 LINE_BYTES = 1_000_000
 # Files up to this size are checked for text before the splits are chosen; larger ones when they are read.
 _SMALL_BYTES = 1_024
@@ -46,40 +45,40 @@ _SMALL_BYTES = 1_024
 
 @dataclass(frozen=True)
 class Corpus:
-    """A dataset that can be read again and again, always in the same order."""
+    """A dataset of text documents that can be iterated repeatedly, always in the same order."""
 
-    name: str  # what the user called it
-    fingerprint: str  # differs when the text differs; part of the names in the cache
-    documents: Callable[[int], Iterator[str]]  # the training documents but the first so many
-    held_out: Callable[[], Iterator[str]] | None = None  # the validation documents of its own
+    name: str  # as the user gave it
+    fingerprint: str  # changes with the text; part of the cache keys
+    documents: Callable[[int], Iterator[str]]  # documents(n) yields the training split from index n
+    held_out: Callable[[], Iterator[str]] | None = None  # yields the validation split, if there is one
     size: int | None = None  # number of `documents`, if known without reading them
 
     def train(self, fraction: float, skip: int = 0) -> Iterator[tuple[int, str]]:
-        """Number and text of the training documents, from document number ``skip`` on."""
-        period = self._period(fraction)
+        """Yield the index and text of each training document, starting at index ``skip``."""
+        period = self._get_holdout_period(fraction)
         for number, text in enumerate(self.documents(skip), start=skip):
             if period == 0 or number % period != period // 2:
                 yield number, text
 
     def valid(self, fraction: float) -> Iterator[str]:
-        """The validation documents: the dataset's own, or one in every ``1 / fraction`` documents.
+        """Return the validation documents: the dataset's own split, or one in every ``1 / fraction``.
 
-        Chosen by position and not by seed, so that runs with different seeds are measured on the same text.
+        They are chosen by position, so that runs with different seeds are evaluated on the same text.
         """
         if self.held_out is not None:
             return self.held_out()
-        period = self._period(fraction)
+        period = self._get_holdout_period(fraction)
         return itertools.islice(self.documents(0), period // 2, None, period)
 
-    def _period(self, fraction: float) -> int:
+    def _get_holdout_period(self, fraction: float) -> int:
         return 0 if self.held_out is not None else max(2, round(1 / fraction))
 
 
 def resolve(dataset: str | None, text_column: str = "text", *, streaming: bool = False) -> Corpus:
-    """Find the dataset that a user named.
+    """Return the `Corpus` for a dataset's name or path.
 
     Args:
-        dataset: see the top of this module; None is the text that ships with the package.
+        dataset: a file, a folder or ``NAME[:CONFIG]`` on the Hub; None is the text bundled with the package.
         text_column: the column, or JSON key, that holds the text.
         streaming: read a hub dataset over the network instead of downloading it first.
 
@@ -87,12 +86,12 @@ def resolve(dataset: str | None, text_column: str = "text", *, streaming: bool =
         DataError: it is missing, unreadable, or has no such column.
     """
     if dataset is None or dataset == "tiny":
-        return _local("tiny", TINY, text_column)
+        return _open_local_corpus("tiny", TINY, text_column)
     path = Path(dataset).expanduser()
-    if hub.is_saved(path):
-        return _loaded(dataset, dataset, None, text_column, streaming)
+    if hub.is_saved_dataset(path):
+        return _open_hub_corpus(dataset, dataset, None, text_column, streaming)
     if path.exists():
-        return _local(dataset, path, text_column)
+        return _open_local_corpus(dataset, path, text_column)
     if hub.is_path(dataset):
         raise DataError(
             f"there is no file or folder {dataset!r}",
@@ -100,31 +99,31 @@ def resolve(dataset: str | None, text_column: str = "text", *, streaming: bool =
             "check the path",
         )
     name, _, config = dataset.partition(":")
-    return _loaded(dataset, hub.full_id(name), config or None, text_column, streaming)
+    return _open_hub_corpus(dataset, hub.resolve_id(name), config or None, text_column, streaming)
 
 
-def _local(name: str, path: Path, column: str) -> Corpus:
-    files = _files(path)
+def _open_local_corpus(name: str, path: Path, column: str) -> Corpus:
+    files = _list_data_files(path)
     train, valid = _split_folder(path, files, column) if path.is_dir() else (files, [])
     reported: set[Path] = set()
 
     def read(files: list[Path]) -> Iterator[str]:
         found = False
         for file in files:
-            texts = _read_documents(file, column)
+            texts = _iter_documents(file, column)
             if first := next(texts, ""):
                 found = True
                 yield first
                 yield from texts
             elif len(files) > 1 and file not in reported:
                 reported.add(file)
-                folders.warn(path, [file], "no text, skipped")
+                folders.warn_about_files(path, [file], "no text, skipped")
         if not found:
-            raise empty(str(files[0] if len(files) == 1 else path))
+            raise empty_dataset_error(str(files[0] if len(files) == 1 else path))
 
     return Corpus(
         name,
-        f"{path.resolve()} {column} {folders.stamps(path, files)}{READER_VERSION}",
+        f"{path.resolve()} {column} {folders.stat_files(path, files)}{READER_VERSION}",
         lambda skip: itertools.islice(read(train), skip, None),
         (lambda: read(valid)) if valid else None,
     )
@@ -133,20 +132,20 @@ def _local(name: str, path: Path, column: str) -> Corpus:
 def _split_folder(folder: Path, files: list[Path], column: str) -> tuple[list[Path], list[Path]]:
     """Return the training and validation files that are not blank."""
     blank = {file for file in files if _is_blank(file, column)}
-    train, valid = folders.text_splits(folder, files, blank)
+    train, valid = folders.assign_text_splits(folder, files, blank)
     if not train:
         raise DataError(
             f"{str(folder)!r} holds no text to train on",
             "expected at least one document outside the validation and test files",
             "check whether its files were written or copied completely",
         )
-    folders.warn(folder, sorted(blank), "no text, skipped")
+    folders.warn_about_files(folder, sorted(blank), "no text, skipped")
     return train, valid
 
 
 def _is_blank(file: Path, column: str) -> bool:
     try:
-        return file.stat().st_size <= _SMALL_BYTES and not any(_read_documents(file, column))
+        return file.stat().st_size <= _SMALL_BYTES and not any(_iter_documents(file, column))
     except (OSError, DataError):  # reported if the file is used
         return False
 
@@ -156,7 +155,7 @@ def _list_folder(folder: Path) -> list[Path]:
     visible = [
         file
         for file in folders.list_files(folder)
-        if not (folders.is_notice(file) and decoding.extension(file) in MARKDOWN)
+        if not (folders.is_notice(file) and decoding.get_extension(file) in MARKDOWN)
     ]
     preferred = (*SUFFIXES, *MARKDOWN) if folders.select_files(visible, (".txt",)) else SUFFIXES
     if files := folders.select_files(visible, preferred, readers.EXTENSIONS, MARKDOWN):
@@ -164,62 +163,62 @@ def _list_folder(folder: Path) -> list[Path]:
     return files
 
 
-def _files(path: Path) -> list[Path]:
-    """The files to read, sorted: ``path`` itself, or all of a known form below the folder ``path``."""
+def _list_data_files(path: Path) -> list[Path]:
+    """Return the sorted files to read: ``path`` itself, or the supported files below it if it is a folder."""
     if path.is_dir():
         files = _list_folder(path)
     else:
-        files = [path] if decoding.extension(path) in (*SUFFIXES, *MARKDOWN, *readers.EXTENSIONS) else []
+        files = [path] if decoding.get_extension(path) in (*SUFFIXES, *MARKDOWN, *readers.EXTENSIONS) else []
     if not files:
         raise DataError(
-            f"{str(path)!r} holds no text, or has no known ending",
+            f"{str(path)!r} holds no text, or has an unsupported extension",
             f"expected {_FORMATS}, or a folder of them",
             "rename or convert the file; plain text is .txt",
         )
     return files
 
 
-def documents(path: Path, column: str) -> Iterator[str]:
-    """Read the documents of one file, in order; blank ones, and null, are left out.
+def read_documents(path: Path, column: str) -> Iterator[str]:
+    """Yield the documents of one file in order, without blank and null ones.
 
     Args:
-        path: a .txt or .md file, or one that `readers` reads.
+        path: a .txt or .md file, or a format that `readers` supports.
         column: the column, or JSON key, that holds the text.
 
     Raises:
-        DataError: unreadable, empty, binary, not UTF-8, no JSON, no such column.
+        DataError: the file is unreadable, empty, binary, not UTF-8 or malformed, or lacks the column.
     """
-    texts = _read_documents(path, column)
+    texts = _iter_documents(path, column)
     if not (first := next(texts, "")):
-        raise empty(str(path))
+        raise empty_dataset_error(str(path))
     yield first
     yield from texts
 
 
-def _read_documents(path: Path, column: str) -> Iterator[str]:
-    if decoding.extension(path) in readers.EXTENSIONS:
-        texts: Iterator[str] = (text for (text,) in readers.read(path, Columns((column,))))
+def _iter_documents(path: Path, column: str) -> Iterator[str]:
+    if decoding.get_extension(path) in readers.EXTENSIONS:
+        texts: Iterator[str] = (text for (text,) in readers.read_rows(path, Columns((column,))))
     else:
-        texts = _text(path)
+        texts = _read_plain_text(path)
     for text in texts:
         if text.strip():
-            # JSON can escape half a character, which tokenizers refuse.
+            # JSON can contain lone surrogates, which tokenizers reject.
             yield text if decoding.is_unicode(text) else decoding.SURROGATES.sub("\ufffd", text)
 
 
-def _text(path: Path) -> Iterator[str]:
-    piece: list[str] = []
+def _read_plain_text(path: Path) -> Iterator[str]:
+    lines: list[str] = []
     length = 0
-    for _, line in decoding.lines(path, LINE_BYTES, universal=True):
-        piece.append(line)
+    for _, line in decoding.read_lines(path, LINE_BYTES, universal=True):
+        lines.append(line)
         length += len(line)
         if length >= DOCUMENT_CHARACTERS and (not line.strip() or length >= 8 * DOCUMENT_CHARACTERS):
-            yield "".join(piece).strip("\n")
-            piece, length = [], 0
-    yield "".join(piece).strip("\n")
+            yield "".join(lines).strip("\n")
+            lines, length = [], 0
+    yield "".join(lines).strip("\n")
 
 
-def _loaded(called: str, name: str, config: str | None, column: str, streaming: bool) -> Corpus:
+def _open_hub_corpus(label: str, name: str, config: str | None, column: str, streaming: bool) -> Corpus:
     splits = load_splits(name, config, streaming=streaming)
     part = "train" if "train" in splits else next(iter(splits))
     train = splits[part]
@@ -227,23 +226,23 @@ def _loaded(called: str, name: str, config: str | None, column: str, streaming: 
     # The columns of some streams are only known once they are read.
     columns: Sequence[str] = train.column_names or list(next(iter(train), {}))
     column = Columns((column,)).find(column, columns)
-    text_of(dict.fromkeys(columns), column, repr(called))
-    marks = [getattr(split, "_fingerprint", "") for split in (train, held)]
+    get_text(dict.fromkeys(columns), column, repr(label))
+    fingerprints = [getattr(split, "_fingerprint", "") for split in (train, held)]
 
     def read(rows: Any) -> Iterator[str]:
-        # Blank documents are kept here: numbers of documents must equal numbers of rows, for `skip`.
+        # Keep blank documents: `skip` relies on document indices being row indices.
         for batch in rows.select_columns([column]).iter(batch_size=256):
-            yield from (text_of({column: text}, column, repr(called)) for text in batch[column])
+            yield from (get_text({column: text}, column, repr(label)) for text in batch[column])
 
     return Corpus(
-        called,
-        f"{name} {config} {part} {column} {marks}",
+        label,
+        f"{name} {config} {part} {column} {fingerprints}",
         lambda skip: read(train.skip(skip) if skip else train),
         None if held is None or held is train else lambda: read(held),
         getattr(train, "num_rows", None),
     )
 
 
-def empty(name: str) -> DataError:
-    """A file or dataset without any text."""
+def empty_dataset_error(name: str) -> DataError:
+    """Return the error for a file or dataset that contains no text."""
     return DataError(f"{name!r} holds no text", "expected at least one document", "give another dataset")

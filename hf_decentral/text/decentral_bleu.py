@@ -1,4 +1,4 @@
-"""BLEU as a module of `evaluate`: ``evaluate.load(hf_decentral.text.metrics.path("bleu"))``."""
+"""BLEU as an `evaluate` metric: ``evaluate.load(hf_decentral.text.metrics.path("bleu"))``."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any
 import datasets
 import evaluate
 
-from hf_decentral.text.metrics import bleu, checked
+from hf_decentral.text.metrics import bleu, validate_inputs
 
 
-class TextPairs(evaluate.Metric, ABC):  # type: ignore[misc]  # abstract, so that `evaluate` passes it over
-    """A metric of `evaluate` over predictions and references, each reference a string or a list of strings.
+class TextPairs(evaluate.Metric, ABC):  # type: ignore[misc]  # abstract, so that `evaluate.load` skips it
+    """Base class of `evaluate` metrics that compare predictions with one or more references each.
 
-    In a run of several processes make it on each with ``num_process``, ``process_id``, a common
-    ``experiment_id`` and a ``cache_dir`` that all see. Every process calls ``compute`` (one without sentences
-    with empty lists); process 0 gets the result and the others None.
+    With several processes, create the metric on each with ``num_process``, ``process_id``, the same
+    ``experiment_id`` and a shared ``cache_dir``. Every process calls ``compute``, with empty lists if it has
+    no sentences. Process 0 gets the result and the others get None.
     """
 
     description = citation = inputs = ""
@@ -35,16 +35,16 @@ class TextPairs(evaluate.Metric, ABC):  # type: ignore[misc]  # abstract, so tha
     def _compute(self, *, predictions: Any, references: Any, **options: Any) -> dict[str, Any]: ...
 
     def add_batch(self, *, predictions: Any = None, references: Any = None, **kwargs: Any) -> None:
-        """Add sentences.
+        """Add a batch of predictions and their references.
 
         Raises:
-            DataError: unequal lengths or an entry that is not a string; the index counts in this batch.
+            DataError: unequal lengths or an entry that is not a string; its index is relative to this batch.
         """
-        hypotheses, lists = checked(predictions, references, least=0)
+        hypotheses, lists = validate_inputs(predictions, references, least=0)
         super().add_batch(predictions=hypotheses, references=lists, **kwargs)
 
     def add(self, *, prediction: Any = None, reference: Any = None, **kwargs: Any) -> None:
-        """Add one sentence.
+        """Add one prediction and its references.
 
         Raises:
             DataError: an entry that is not a string.

@@ -1,4 +1,4 @@
-"""METEOR as a module of `evaluate`: ``evaluate.load(hf_decentral.text.metrics.path("meteor"))``."""
+"""METEOR as an `evaluate` metric: ``evaluate.load(hf_decentral.text.metrics.path("meteor"))``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hf_decentral.text.metrics import meteor
 class DecentralMeteor(TextPairs):
     """Mean METEOR; ``compute`` also takes ``alpha``, ``beta``, ``gamma`` and ``wordnet``."""
 
-    description = "METEOR by nltk, with a WordNet that lies on this machine."
+    description = "METEOR by nltk, with a locally installed WordNet."
     citation = "Alon Lavie and Abhaya Agarwal, METEOR, WMT 2007."
     inputs = """
 Options of compute: alpha, beta, gamma, wordnet, as in hf_decentral.text.metrics.meteor.

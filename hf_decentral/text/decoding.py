@@ -25,39 +25,39 @@ _ENCODINGS = {
 _HEAD_BYTES = 1 << 16
 
 
-def uncompressed(path: Path) -> Path:
+def strip_compression(path: Path) -> Path:
     """Return the path without the extension of its compression."""
     return path.with_suffix("") if path.suffix.lower() in COMPRESSIONS else path
 
 
-def extension(path: Path) -> str:
-    """Return the extension that tells the format: ``.csv`` for ``a.CSV.gz``."""
-    return uncompressed(path).suffix.lower()
+def get_extension(path: Path) -> str:
+    """Return the lower-case extension of a file's format, without compression: ``.csv`` for ``a.CSV.gz``."""
+    return strip_compression(path).suffix.lower()
 
 
-def whole_lines(path: Path, longest: int) -> Iterator[tuple[int, str]]:
-    """Yield what `lines` does, but refuse a line of more than ``longest`` characters before it is read."""
-    for number, line in lines(path, longest + 1):
+def read_whole_lines(path: Path, longest: int) -> Iterator[tuple[int, str]]:
+    """Yield numbered lines, and raise a DataError for one of more than ``longest`` characters."""
+    for number, line in read_lines(path, longest + 1):
         if len(line) > longest:
-            raise too_long(path, f"line {number}", longest)
+            raise too_long_error(path, f"line {number}", longest)
         yield number, line
 
 
-def lines(path: Path, limit: int, *, universal: bool = False) -> Iterator[tuple[int, str]]:
+def read_lines(path: Path, limit: int, *, universal: bool = False) -> Iterator[tuple[int, str]]:
     """Yield the number (from 1) and text of each line, with its line end.
 
     Args:
         path: a file in UTF-8, or in UTF-16 or UTF-32 with a byte order mark; it may be compressed.
-        limit: longer lines are yielded in pieces of this many characters.
-        universal: turn every CR and CRLF into LF. Otherwise a lone CR ends lines only if that is the rule,
-            because crawled corpora have stray CRs inside sentences.
+        limit: longer lines are yielded in chunks of this many characters.
+        universal: turn every CR and CRLF into LF. Otherwise a lone CR ends a line only if most lines end
+            that way, because crawled corpora have stray CRs inside sentences.
 
     Raises:
         DataError: the file is unreadable, binary or in another encoding.
     """
     number = 1
     try:
-        with _open(path, universal) as file:
+        with _open_text(path, universal) as file:
             while line := file.readline(limit):
                 if "\0" in line:
                     raise UnicodeError("it holds zero bytes")
@@ -73,12 +73,12 @@ def lines(path: Path, limit: int, *, universal: bool = False) -> Iterator[tuple[
             "`-f UTF-16LE`",
         ) from error
     except MemoryError as error:
-        raise out_of_memory(path, number) from error
+        raise out_of_memory_error(path, number) from error
     except Exception as error:  # the errors of the decompressors have no common base
-        raise unreadable(path, error) from error
+        raise unreadable_error(path, error) from error
 
 
-def _open(path: Path, universal: bool) -> TextIO:
+def _open_text(path: Path, universal: bool) -> TextIO:
     module = importlib.import_module(COMPRESSIONS.get(path.suffix.lower(), "io"))
     with module.open(path, "rb") as binary:
         head = binary.read(_HEAD_BYTES)
@@ -104,7 +104,7 @@ def is_unicode(text: str) -> bool:
     return True
 
 
-def too_long(path: Path, part: str, longest: int) -> DataError:
+def too_long_error(path: Path, part: str, longest: int) -> DataError:
     """Return the error for a line or JSON value that exceeds its limit."""
     return DataError(
         f"{part} of {str(path)!r} is longer than the limit of {longest:,} characters",
@@ -113,7 +113,7 @@ def too_long(path: Path, part: str, longest: int) -> DataError:
     )
 
 
-def out_of_memory(path: Path, number: int) -> DataError:
+def out_of_memory_error(path: Path, number: int) -> DataError:
     """Return the error for a line or JSON value that is within its limit, but too large for this process."""
     return DataError(
         f"the row at line {number} of {str(path)!r} does not fit into memory",
@@ -122,8 +122,8 @@ def out_of_memory(path: Path, number: int) -> DataError:
     )
 
 
-def unreadable(path: Path, cause: Exception) -> DataError:
+def unreadable_error(path: Path, cause: Exception) -> DataError:
     """Return the error for a file that cannot be opened or is corrupt."""
     return DataError(
-        f"{str(path)!r} cannot be read ({cause})", "expected a whole, readable file", "restore it"
+        f"{str(path)!r} cannot be read ({cause})", "expected a complete, readable file", "restore it"
     )

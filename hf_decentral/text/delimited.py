@@ -35,7 +35,7 @@ class _QuotingError(DataError):
 
 @dataclass(frozen=True)
 class _Table:
-    """The layout of a file."""
+    """The layout of a delimited file: its separator, column names and header."""
 
     path: Path
     separator: str
@@ -43,20 +43,20 @@ class _Table:
     header: str = ""  # as written; empty if there is none
     header_line: int = 0
 
-    def lines(self) -> Iterator[tuple[int, str]]:
-        return itertools.islice(_lines(self.path), self.header_line, None)
+    def read_lines(self) -> Iterator[tuple[int, str]]:
+        return itertools.islice(_read_clean_lines(self.path), self.header_line, None)
 
-    def split(self) -> Iterator[tuple[int, list[str], list[str]]]:
-        """Yield the line number, cells and lines of each row, with quotes as text."""
-        for number, line in self.lines():
+    def split_rows(self) -> Iterator[tuple[int, list[str], list[str]]]:
+        """Yield the line number, cells and raw lines of each row, treating quotes as ordinary text."""
+        for number, line in self.read_lines():
             yield number, line.split(self.separator), [line]
 
-    def parse(self) -> Iterator[tuple[int, list[str], list[str]]]:
-        """Yield the line number, cells and lines of each row, with quotes as syntax."""
+    def parse_rows(self) -> Iterator[tuple[int, list[str], list[str]]]:
+        """Yield the line number, cells and raw lines of each row, treating quotes as CSV quoting."""
         consumed: list[str] = []
 
         def feed() -> Iterator[str]:
-            for _, line in self.lines():
+            for _, line in self.read_lines():
                 consumed.append(line)
                 yield line + "\n"
 
@@ -80,58 +80,58 @@ class _Table:
         return lines[0].count(self.separator) == lines[-1].count(self.separator) == len(self.names) - 1 > 0
 
 
-def read(path: Path, columns: Columns, warn: Warn) -> Iterator[list[str]]:
+def read_rows(path: Path, columns: Columns, warn: Warn) -> Iterator[list[str]]:
     """Yield the wanted cells of each row that is not empty, as text.
 
     Raises:
         DataError: no header with these columns, unbalanced quotes, or a row with too many cells.
     """
     csv.field_size_limit(max(csv.field_size_limit(), CELL_CHARACTERS))
-    head = list(itertools.islice((item for item in _lines(path) if item[1].strip()), HEADER_LINES))
+    head = list(itertools.islice((item for item in _read_clean_lines(path) if item[1].strip()), HEADER_LINES))
     if not head:
         return
-    table = _with_header(path, head, columns, warn) or _without_header(path, head, columns)
+    table = _detect_header(path, head, columns, warn) or _detect_headerless_layout(path, head, columns)
     indices = [table.names.index(columns.find(name, table.names)) for name in columns.names]
     needed = max(indices) + 1
-    doubts: set[str] = set()
+    warned: set[str] = set()
 
-    def doubt(number: int, text: str) -> None:
-        if text not in doubts:
-            doubts.add(text)
+    def warn_once(number: int, text: str) -> None:
+        if text not in warned:
+            warned.add(text)
             warn(f"{path}: {text} (first at line {number})")
 
     quoted = table.separator in ",;" or '"' in table.header or _is_quoted(table, warn)
-    for number, cells, lines in table.parse() if quoted else table.split():
+    for number, cells, lines in table.parse_rows() if quoted else table.split_rows():
         if not "".join(cells).strip() or lines == [table.header]:  # concatenated files repeat the header
             continue
         if len(cells) > len(table.names):
             _check_extra_cells(table, number, cells)
         if len(cells) < needed:
-            doubt(number, f"rows have too few {table.separator!r}; their missing cells are read as blank")
+            warn_once(number, f"rows have too few {table.separator!r}; their missing cells are read as blank")
             cells += [""] * needed
         if table.merges_rows(lines):
-            doubt(number, "a quoted cell spans lines that look like rows; check for an unclosed quote")
+            warn_once(number, "a quoted cell spans lines that look like rows; check for an unclosed quote")
         if not quoted and '""' in lines[0] and any(map(_is_escaped, cells)):
-            doubt(number, "only some rows are quoted as in CSV, so all quotes are kept as text")
+            warn_once(number, "only some rows are quoted as in CSV, so all quotes are kept as text")
         yield [cells[index] for index in indices]
 
 
-def _lines(path: Path) -> Iterator[tuple[int, str]]:
-    for number, line in decoding.whole_lines(path, CELL_CHARACTERS):
+def _read_clean_lines(path: Path) -> Iterator[tuple[int, str]]:
+    for number, line in decoding.read_whole_lines(path, CELL_CHARACTERS):
         yield number, line.lstrip("\ufeff").rstrip("\r\n").replace("\r", " ")
 
 
-def _cells(line: str, separator: str) -> list[str]:
+def _split_cells(line: str, separator: str) -> list[str]:
     return [cell.strip() for cell in next(csv.reader([line], delimiter=separator, skipinitialspace=True))]
 
 
-def _with_header(path: Path, head: list[tuple[int, str]], columns: Columns, warn: Warn) -> _Table | None:
-    """Return the layout under which some line names all wanted columns."""
+def _detect_header(path: Path, head: list[tuple[int, str]], columns: Columns, warn: Warn) -> _Table | None:
+    """Return the file's layout if one of its first lines names all wanted columns, else None."""
     # A header of one column fits every separator, so the extension's own is tried first.
-    separators = ("," if decoding.extension(path) == ".csv" else "") + SEPARATORS
-    candidates = head[:1] if _numbered(columns) else head
+    separators = ("," if decoding.get_extension(path) == ".csv" else "") + SEPARATORS
+    candidates = head[:1] if _are_numbered(columns) else head
     for (number, line), separator in itertools.product(candidates, separators):
-        names = _cells(line, separator)
+        names = _split_cells(line, separator)
         counts = [names.count(columns.find(name, names)) for name in columns.names]
         if not all(counts):
             continue
@@ -147,17 +147,17 @@ def _with_header(path: Path, head: list[tuple[int, str]], columns: Columns, warn
     return None
 
 
-def _numbered(columns: Columns) -> bool:
+def _are_numbered(columns: Columns) -> bool:
     return all(name.isdecimal() for name in columns.names)
 
 
-def _without_header(path: Path, head: list[tuple[int, str]], columns: Columns) -> _Table:
+def _detect_headerless_layout(path: Path, head: list[tuple[int, str]], columns: Columns) -> _Table:
     """Return the layout of a table whose columns were given by number."""
     first = head[0][1]
     if "\t" in first:
         separator, width = "\t", first.count("\t") + 1
     else:
-        widths = {mark: [len(_cells(line, mark)) for _, line in head] for mark in SEPARATORS}
+        widths = {mark: [len(_split_cells(line, mark)) for _, line in head] for mark in SEPARATORS}
         separator = max(widths, key=lambda mark: (widths[mark][0] > 1, widths[mark].count(widths[mark][0])))
         width = widths[separator][0]
     names = [str(number + 1) for number in range(width)]
@@ -182,7 +182,7 @@ def _is_quoted(table: _Table, warn: Warn) -> bool:
     well_formed = re.compile(f"{cell}(?:{separator}{cell})*")
     first, necessary, like_excel = 0, False, True
     try:
-        for number, cells, lines in table.parse():
+        for number, cells, lines in table.parse_rows():
             text = "\n".join(lines)
             if '"' not in text:
                 like_excel = like_excel and "," not in text

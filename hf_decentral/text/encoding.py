@@ -1,4 +1,4 @@
-"""Pairs to tokens: what a seq2seq model of transformers is trained on, and how long each pair is.
+"""Tokenize sentence pairs for a seq2seq model, and measure their lengths.
 
 The tokenizers of mBART, NLLB and M2M100 have language codes, and need those of the source and the target.
 """
@@ -18,11 +18,11 @@ from hf_decentral.text import packing
 logger = logging.getLogger(__name__)
 
 # de_DE and en_XX of mBART, deu_Latn of NLLB, whose tokenizer lists them among its special tokens only.
-_CODE = re.compile(r"[a-z]{2,3}_[A-Z][A-Za-z]+")
+_LANGUAGE_CODE = re.compile(r"[a-z]{2,3}_[A-Z][A-Za-z]+")
 
 
 def set_languages(tokenizer: Any, source_lang: str, target_lang: str) -> None:
-    """Set the two languages of a multilingual tokenizer; one without language codes stays as it is.
+    """Set the source and target language of a multilingual tokenizer. Other tokenizers are left unchanged.
 
     Args:
         tokenizer: any tokenizer of transformers; changed in place.
@@ -30,35 +30,35 @@ def set_languages(tokenizer: Any, source_lang: str, target_lang: str) -> None:
             only one code has it (``de`` with mBART).
 
     Raises:
-        SettingsError: the tokenizer has other language codes.
+        SettingsError: the tokenizer does not know the language.
     """
-    if _codes(tokenizer):
-        tokenizer.src_lang = _code(tokenizer, source_lang)
-        tokenizer.tgt_lang = _code(tokenizer, target_lang)
+    if _get_language_ids(tokenizer):
+        tokenizer.src_lang = _resolve_language_code(tokenizer, source_lang)
+        tokenizer.tgt_lang = _resolve_language_code(tokenizer, target_lang)
 
 
 def language_id(tokenizer: Any, language: str) -> int | None:
-    """The token with which a multilingual decoder begins a sentence of ``language``, if it has one.
+    """Return the token id that starts a sentence in ``language``, or None if the tokenizer has no languages.
 
     It is the ``forced_bos_token_id`` of a generation, or mBART's ``decoder_start_token_id``.
 
     Raises:
-        SettingsError: the tokenizer has other language codes.
+        SettingsError: the tokenizer does not know the language.
     """
-    codes = _codes(tokenizer)
-    return codes[_code(tokenizer, language)] if codes else None
+    codes = _get_language_ids(tokenizer)
+    return codes[_resolve_language_code(tokenizer, language)] if codes else None
 
 
-def _codes(tokenizer: Any) -> dict[str, int]:
+def _get_language_ids(tokenizer: Any) -> dict[str, int]:
     numbers = getattr(tokenizer, "lang_code_to_id", None)
     if numbers or not hasattr(tokenizer, "src_lang"):
         return dict(numbers or {})
-    codes = [token for token in tokenizer.all_special_tokens if _CODE.fullmatch(token)]
+    codes = [token for token in tokenizer.all_special_tokens if _LANGUAGE_CODE.fullmatch(token)]
     return dict(zip(codes, tokenizer.convert_tokens_to_ids(codes), strict=True))
 
 
-def _code(tokenizer: Any, language: str) -> str:
-    codes = sorted(_codes(tokenizer))
+def _resolve_language_code(tokenizer: Any, language: str) -> str:
+    codes = sorted(_get_language_ids(tokenizer))
     regions = [code for code in codes if code.split("_")[0] == language]
     if language in codes or len(regions) == 1:
         return language if language in codes else regions[0]
@@ -66,7 +66,7 @@ def _code(tokenizer: Any, language: str) -> str:
     raise SettingsError(
         f"{type(tokenizer).__name__} does not know the language {language!r}",
         f"expected one of its {len(codes)} language codes",
-        f"near ones are {', '.join(near[:5])}" if near else "look at the model's card for its languages",
+        f"similar codes are {', '.join(near[:5])}" if near else "look at the model's card for its languages",
     )
 
 
@@ -82,15 +82,15 @@ def encode(
 ) -> Any:
     """Tokenize pairs for a seq2seq model.
 
-    Longer sentences are truncated, with eos at their end as in whole ones, and their number is logged. The
-    result is kept in the cache of `datasets` where the pairs are.
+    Sentences that are too long are truncated but keep their eos token, and their number is logged. The result
+    is cached by `datasets`, next to the pairs.
 
     Args:
         pairs: one split of `load_pairs`.
         tokenizer: any seq2seq tokenizer of transformers; its languages are set in place.
-        max_source_length, max_target_length: most tokens, eos included; at most the model's positions.
+        max_source_length, max_target_length: token limits, eos included; at most the model's positions.
         source_lang, target_lang: for multilingual tokenizers (`set_languages`); others do not need them.
-        prefix: put before each source, as T5 wants it: ``"translate English to German: "``.
+        prefix: prepended to each source, as T5 expects: ``"translate English to German: "``.
 
     Returns:
         A dataset with ``input_ids``, ``attention_mask`` and ``labels``, not padded.
@@ -104,15 +104,17 @@ def encode(
     least = tokenizer.num_special_tokens_to_add() + 1
     for name, length in longest.items():
         if length < least:
-            raise out_of_range(name, length, f"at least {least}", "256 holds all but a few sentences")
+            raise out_of_range(name, length, f"at least {least}", "256 is enough for most sentences")
     settings: dict[str, Any] = {"prefix": prefix, **longest}
     encoded = pairs.map(
-        _tokens,
+        _tokenize_batch,
         batched=True,
         remove_columns=pairs.column_names,
         fn_kwargs={"tokenizer": tokenizer, **settings},
-        # A tokenizer does not pickle to the same bytes after it was used, so its text stands for it.
-        new_fingerprint=packing.key(form=2, pairs=pairs._fingerprint, tokenizer=_mark(tokenizer), **settings),
+        # A tokenizer pickles differently after use, so the default fingerprint would miss the cache.
+        new_fingerprint=packing.make_cache_key(
+            form=2, pairs=pairs._fingerprint, tokenizer=_fingerprint_tokenizer(tokenizer), **settings
+        ),
     )
     cut = sum(sum(batch["cut"]) for batch in encoded.select_columns("cut").iter(10_000))
     if cut:
@@ -122,7 +124,7 @@ def encode(
 
 
 def lengths(encoded: Any) -> npt.NDArray[np.int64]:
-    """Tokens of each pair of an encoded dataset: ``[N, 2]``, source and target, eos included."""
+    """Return the source and target token counts ``[N, 2]`` of an encoded dataset, eos included."""
     import pyarrow.compute as compute  # type: ignore[import-untyped]
 
     counts = [
@@ -132,21 +134,21 @@ def lengths(encoded: Any) -> npt.NDArray[np.int64]:
     return np.concatenate([np.zeros((0, 2), dtype=np.int64), *counts]).astype(np.int64)
 
 
-def _mark(tokenizer: Any) -> str:
+def _fingerprint_tokenizer(tokenizer: Any) -> str:
     backend = getattr(tokenizer, "backend_tokenizer", None)
-    if backend is not None:  # what the last call set; each call sets it anew
+    if backend is not None:  # clear the state of the last call; every call sets its own
         backend.no_truncation()
         backend.no_padding()
     languages = getattr(tokenizer, "src_lang", None), getattr(tokenizer, "tgt_lang", None)
     split = getattr(tokenizer, "split_special_tokens", False)
-    return f"{packing.tokenizer_mark(tokenizer)} {languages} {split}"
+    return f"{packing.fingerprint_tokenizer(tokenizer)} {languages} {split}"
 
 
-def _tokens(
+def _tokenize_batch(
     batch: dict[str, list[str]], tokenizer: Any, prefix: str, max_source_length: int, max_target_length: int
 ) -> dict[str, list[Any]]:
     texts = {"text": [prefix + text for text in batch["source"]], "text_target": batch["target"]}
-    # Whole first, so that those that are too long can be counted.
+    # Tokenize without truncation first, to count the rows that are too long.
     whole = tokenizer(**texts, verbose=False)
     cut: set[int] = set()
     for side, name, length in (

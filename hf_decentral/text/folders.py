@@ -1,4 +1,4 @@
-"""Find the data files of a folder, and tell their splits from their names."""
+"""Find the data files of a folder, and infer their splits from their names."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hf_decentral.text import decoding
 logger = logging.getLogger(__name__)
 
 # The same words as in `datasets`.
-WORDS = {
+SPLIT_WORDS = {
     **dict.fromkeys(("train", "training"), "train"),
     **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
@@ -22,7 +22,7 @@ _NOTICES = ("readme", "license", "licence", "notice")
 # valid.jsonl, wiki.test.txt, validation-00000-of-00002.parquet
 _EXPLICIT = re.compile(r"(?:^|\.)(train|validation|valid|val|dev|test)(?:[-_]?\d[^.]*)?(?=\.)")
 # wiki_test.txt and test/a.txt, but also test-drive.txt
-_WORD = re.compile(rf"(?<![^\W\d_])({'|'.join(WORDS)})(?![^\W\d_])")
+_WORD = re.compile(rf"(?<![^\W\d_])({'|'.join(SPLIT_WORDS)})(?![^\W\d_])")
 
 
 def list_files(folder: Path) -> list[Path]:
@@ -42,45 +42,49 @@ def is_notice(file: Path) -> bool:
 
 
 def select_files(files: Sequence[Path], *preferred: Sequence[str]) -> list[Path]:
-    """Return the files of the first group of extensions that has data."""
+    """Return the files with the first group of extensions that matches more than READMEs and licences."""
     for extensions in preferred:
-        selected = [file for file in files if decoding.extension(file) in extensions]
+        selected = [file for file in files if decoding.get_extension(file) in extensions]
         if not all(map(is_notice, selected)):
             return selected
     return []
 
 
 def warn_skipped(folder: Path, files: Sequence[Path], read: Collection[Path]) -> None:
-    """Name the files that are not read, other than READMEs and licences."""
+    """Warn about the files that are not read, other than READMEs and licences."""
     skipped = [file for file in sorted(set(files).difference(read)) if not is_notice(file)]
-    extensions = ", ".join(sorted({decoding.extension(file) for file in read}))
-    warn(folder, skipped, f"not read; the data is taken from {len(read)} of the {extensions} files")
+    extensions = ", ".join(sorted({decoding.get_extension(file) for file in read}))
+    warn_about_files(
+        folder, skipped, f"not read; the data is taken from {len(read)} of the {extensions} files"
+    )
 
 
 def has_split(folder: Path, file: Path) -> bool:
     """Return whether a file's path mentions a split."""
-    return bool(_split(folder, file)[0])
+    return bool(_infer_split(folder, file)[0])
 
 
-def _split(folder: Path, file: Path) -> tuple[str, str]:
-    """Return the split that a path mentions, if any, and the pattern of a name that is not explicit."""
+def _infer_split(folder: Path, file: Path) -> tuple[str, str]:
+    """Return the split that a path mentions, or "", and an ambiguous name's pattern, like ``wiki_*``."""
     if words := _EXPLICIT.findall(file.name.lower()):
-        return WORDS[words[-1]], ""
+        return SPLIT_WORDS[words[-1]], ""
     *parents, _ = file.relative_to(folder).parts
-    for part in map(str.lower, (*parents, decoding.uncompressed(file).stem)):
-        splits = {WORDS[word] for word in _WORD.findall(part)}
+    for part in map(str.lower, (*parents, decoding.strip_compression(file).stem)):
+        splits = {SPLIT_WORDS[word] for word in _WORD.findall(part)}
         if len(splits) == 1:
             return splits.pop(), re.sub(r"\d+", "", _WORD.sub("*", part))
     return "", ""
 
 
-def text_splits(folder: Path, files: list[Path], blank: Collection[Path]) -> tuple[list[Path], list[Path]]:
+def assign_text_splits(
+    folder: Path, files: list[Path], blank: Collection[Path]
+) -> tuple[list[Path], list[Path]]:
     """Return the training and validation files of a folder of documents, without the ``blank`` ones.
 
     Documents have arbitrary titles, so ``turing_test.txt`` is held out only beside ``turing_train.txt``,
     ``train.txt`` or ``train/``.
     """
-    named = {file: _split(folder, file) for file in files}
+    named = {file: _infer_split(folder, file) for file in files}
     patterns = {pattern for split, pattern in named.values() if split == "train"}
     splits: dict[str, list[Path]] = {"train": [], "validation": [], "test": []}
     for file, (split, pattern) in named.items():
@@ -91,52 +95,54 @@ def text_splits(folder: Path, files: list[Path], blank: Collection[Path]) -> tup
         train, valid, test = files, [], []
     train, valid, test = ([file for file in part if file not in blank] for part in (train, valid, test))
     doubtful = [file for file in train if named[file][0] in ("validation", "test")]
-    warn(folder, doubtful, "used for training; to hold a file out, name it valid.* beside a training file")
-    _report(folder, {"train": train, "validation": valid or test, "unused": test if valid else []})
+    warn_about_files(
+        folder, doubtful, "used for training; to hold a file out, name it valid.* beside a training file"
+    )
+    _log_splits(folder, {"train": train, "validation": valid or test, "unused": test if valid else []})
     return train, valid or test
 
 
-def pair_splits(folder: Path, files: list[Path]) -> dict[str, list[Path]]:
+def assign_pair_splits(folder: Path, files: list[Path]) -> dict[str, list[Path]]:
     """Return the files of each split of a folder of pairs."""
     splits: dict[str, list[Path]] = {"train": [], "validation": [], "test": [], "": []}
     originals: dict[Path, Path] = {}
     for file in files:
-        original = originals.setdefault(decoding.uncompressed(file).with_suffix(""), file)
+        original = originals.setdefault(decoding.strip_compression(file).with_suffix(""), file)
         if original == file:
-            splits[_split(folder, file)[0]].append(file)
+            splits[_infer_split(folder, file)[0]].append(file)
         else:
-            warn(folder, [file], f"not read, because it looks like a copy of {original.name}")
+            warn_about_files(folder, [file], f"not read, because it looks like a copy of {original.name}")
     unnamed = splits.pop("")
     if splits["train"]:
-        warn(folder, unnamed, "not read; put one of train, valid and test in the name")
+        warn_about_files(folder, unnamed, "not read; put one of train, valid and test in the name")
     else:
         splits["train"] = unnamed
-    _report(folder, splits)
+    _log_splits(folder, splits)
     return {split: paths for split, paths in splits.items() if paths}
 
 
-def _report(folder: Path, splits: Mapping[str, Sequence[Path]]) -> None:
+def _log_splits(folder: Path, splits: Mapping[str, Sequence[Path]]) -> None:
     """Log which files serve as which split."""
-    parts = (f"{split}: {_listed(folder, files)}" for split, files in splits.items() if files)
+    parts = (f"{split}: {_format_names(folder, files)}" for split, files in splits.items() if files)
     logger.info("%s: %s", folder, "; ".join(parts))
 
 
-def warn(folder: Path, files: Sequence[Path], text: str) -> None:
+def warn_about_files(folder: Path, files: Sequence[Path], text: str) -> None:
     """Log a warning about some files of a folder, if there are any."""
     if files:
-        logger.warning("%s: %s: %s", folder, _listed(folder, files), text)
+        logger.warning("%s: %s: %s", folder, _format_names(folder, files), text)
 
 
-def _listed(folder: Path, files: Sequence[Path], most: int = 3) -> str:
+def _format_names(folder: Path, files: Sequence[Path], most: int = 3) -> str:
     names = ", ".join(str(file.relative_to(folder)) for file in files[:most])
     return names if len(files) <= most else f"{names} and {len(files) - most} more"
 
 
-def stamps(folder: Path, files: Sequence[Path]) -> list[tuple[str, int, int]]:
+def stat_files(folder: Path, files: Sequence[Path]) -> list[tuple[str, int, int]]:
     """Return the relative name, size and modification time of each file, for the key of a cache."""
     try:
         return [
             (str(file.relative_to(folder)), file.stat().st_size, file.stat().st_mtime_ns) for file in files
         ]
     except OSError as error:
-        raise decoding.unreadable(folder, error) from error
+        raise decoding.unreadable_error(folder, error) from error

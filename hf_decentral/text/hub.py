@@ -28,7 +28,7 @@ ALIASES = {
 }
 
 
-def full_id(name: str) -> str:
+def resolve_id(name: str) -> str:
     """Return a well-known dataset's id with its owner; a local folder of that name takes precedence."""
     path = Path(name).expanduser()
     return str(path) if path.exists() else ALIASES.get(name.lower(), name)
@@ -40,11 +40,11 @@ def is_path(name: str) -> bool:
         name.startswith(("/", ".", "~"))
         or name.endswith(os.sep)
         or name.count("/") > 1
-        or decoding.extension(Path(name)) in (".txt", *readers.EXTENSIONS)
+        or decoding.get_extension(Path(name)) in (".txt", *readers.EXTENSIONS)
     )
 
 
-def is_saved(folder: Path) -> bool:
+def is_saved_dataset(folder: Path) -> bool:
     """Return whether ``save_to_disk`` wrote this folder."""
     return any((folder / file).exists() for file in ("dataset_info.json", "dataset_dict.json"))
 
@@ -53,9 +53,9 @@ def load_splits(name: str, config: str | None = None, *, streaming: bool = False
     """Return the splits of a dataset on the Hub, or of a folder that `datasets` reads or has saved."""
     import datasets  # slow to import
 
-    name = full_id(name)
-    with _explained(name, config):
-        if is_saved(Path(name)):
+    name = resolve_id(name)
+    with _translate_errors(name, config):
+        if is_saved_dataset(Path(name)):
             splits: Any = datasets.load_from_disk(name)
             return splits if isinstance(splits, dict) else {"train": splits}
         splits = datasets.load_dataset(name, config, streaming=streaming)
@@ -68,20 +68,21 @@ def load_splits(name: str, config: str | None = None, *, streaming: bool = False
     return dict(splits)
 
 
-def declared_files(folder: Path, config: str | None) -> dict[str, list[Path]]:
+def read_card_files(folder: Path, config: str | None) -> dict[str, list[Path]]:
     """Return the files of each split according to a folder's dataset card; empty if it declares none."""
     import datasets
 
     card = folder / "README.md"
     if not card.is_file() or not re.search(rb"^configs:", card.read_bytes(), re.MULTILINE):
         return {}
-    with _explained(str(folder), config):
+    with _translate_errors(str(folder), config):
         files = datasets.load_dataset_builder(str(folder), config).config.data_files
         return {str(split): [Path(path) for path in paths] for split, paths in files.items()}
 
 
 @contextmanager
-def _explained(name: str, config: str | None) -> Iterator[None]:
+def _translate_errors(name: str, config: str | None) -> Iterator[None]:
+    """Re-raise any error from loading a dataset as a DataError with advice."""
     try:
         yield
     except Exception as error:  # `datasets` passes on the errors of all its dependencies

@@ -20,9 +20,9 @@ logger = logging.getLogger(__name__)
 
 
 class Size(NamedTuple):
-    """A row of the table of sizes."""
+    """The dimensions and dropout of one transformer size."""
 
-    layers: int  # of the encoder, and as many of the decoder
+    layers: int  # in the encoder, and again in the decoder
     width: int
     heads: int
     feed_forward: int
@@ -40,7 +40,7 @@ SIZES = {
 
 
 def load_model(name: str) -> tuple[Any, Any]:
-    """A seq2seq checkpoint and its tokenizer.
+    """Load a pretrained seq2seq model and its tokenizer.
 
     Args:
         name: a folder, or a name on the hub.
@@ -48,11 +48,11 @@ def load_model(name: str) -> tuple[Any, Any]:
     Raises:
         SettingsError: it does not exist, or a part of it is missing or damaged.
     """
-    from transformers import AutoModelForSeq2SeqLM, AutoTokenizer  # heavy
+    from transformers import AutoModelForSeq2SeqLM, AutoTokenizer  # slow to import
 
     try:
         return AutoModelForSeq2SeqLM.from_pretrained(name), AutoTokenizer.from_pretrained(name)
-    except Exception as error:  # transformers raises whatever its parts raise; all of it means this
+    except Exception as error:  # transformers passes on the errors of all its dependencies
         cause = next(iter(str(error).strip().splitlines()), "no reason given")
         raise SettingsError(
             f"no translation model can be loaded from {name!r} ({type(error).__name__}: {cause})",
@@ -96,24 +96,24 @@ def transformer(
     max_positions: int = 512,
     inner_dropout: float | None = 0.0,
 ) -> Any:
-    """Build a transformer with random weights, drawn from torch's generator.
+    """Build a randomly initialized encoder-decoder transformer, seeded by torch's global generator.
 
-    Post-norm, ReLU, sinusoidal positions; one matrix is the embedding of both languages and, transposed, the
-    output layer. What it saves loads with ``from_pretrained``. It is a plain `MarianMTModel`: labels padded
-    with -100 are left out of its loss, and the decoder begins with bos (with pad, if there is no bos).
+    It uses post-norm, ReLU and sinusoidal positions, and ties both embeddings and the output layer. It is a
+    plain `MarianMTModel`, so ``from_pretrained`` loads it and its loss ignores labels of -100. The decoder
+    starts with bos, or with pad if there is no bos.
 
     Args:
         size: a name in `SIZES`.
-        tokenizer: of `load_vocabulary`, or another one that has pad and eos.
-        dropout: after each sublayer and on the embeddings; None takes the size's own.
-        max_positions: most tokens of a source or a target.
+        tokenizer: from `load_vocabulary`, or any other that has pad and eos.
+        dropout: after each sublayer and on the embeddings; None takes the size's default.
+        max_positions: the maximum length of a source or a target, in tokens.
         inner_dropout: on the attention weights and inside the feed-forward layers. None takes ``dropout``,
             as ``torch.nn.Transformer`` does, which the authors of arXiv 2410.11998 train.
 
     Raises:
         SettingsError: an unknown size, or a number out of range.
     """
-    import transformers  # heavy
+    import transformers  # slow to import
 
     if size not in SIZES:
         raise unknown_name("transformer size", size, SIZES)
@@ -124,10 +124,10 @@ def transformer(
         if not 0 <= value < 1:
             raise out_of_range(name, value, "from 0 to below 1", "the paper's is 0.1, or 0.3 for big")
     if max_positions < 2:
-        raise out_of_range("max_positions", max_positions, "at least 2", "512 holds all but a few sentences")
-    model: Any = transformers.MarianMTModel(_config(row, rate, inner, max_positions, tokenizer))
+        raise out_of_range("max_positions", max_positions, "at least 2", "512 is enough for most sentences")
+    model: Any = transformers.MarianMTModel(_build_config(row, rate, inner, max_positions, tokenizer))
     new_generation: Any = transformers.GenerationConfig
-    model.generation_config = new_generation(max_length=max_positions, **_ids(tokenizer))
+    model.generation_config = new_generation(max_length=max_positions, **_get_special_token_ids(tokenizer))
     return model
 
 
@@ -140,7 +140,7 @@ def read_inner_dropout(checkpoint: Path) -> float | None:
         return None  # resuming reports a missing or damaged checkpoint
 
 
-def _ids(tokenizer: Any) -> dict[str, int]:
+def _get_special_token_ids(tokenizer: Any) -> dict[str, int]:
     bos, pad, eos = tokenizer.bos_token_id, tokenizer.pad_token_id, tokenizer.eos_token_id
     return {
         "pad_token_id": pad,
@@ -151,7 +151,7 @@ def _ids(tokenizer: Any) -> dict[str, int]:
     }
 
 
-def _config(row: Size, dropout: float, inner_dropout: float, max_positions: int, tokenizer: Any) -> Any:
+def _build_config(row: Size, dropout: float, inner_dropout: float, max_positions: int, tokenizer: Any) -> Any:
     import transformers
 
     new: Any = transformers.MarianConfig
@@ -170,25 +170,25 @@ def _config(row: Size, dropout: float, inner_dropout: float, max_positions: int,
         activation_function="relu",
         max_position_embeddings=max_positions,
         scale_embedding=True,
-        # Tried with tiny on 20,000 pairs for 600 steps: training loss 4.97, and 5.45 where matrices begin as
-        # Glorot's and embeddings with variance 1 / width.
+        # With tiny on 20,000 pairs for 600 steps, this gave a training loss of 4.97, against 5.45 for Glorot
+        # initialization with embeddings of variance 1 / width.
         init_std=0.02,
         share_encoder_decoder_embeddings=True,
         tie_word_embeddings=True,
         static_position_embeddings=True,
-        **_ids(tokenizer),
+        **_get_special_token_ids(tokenizer),
     )
 
 
 def average_checkpoints(folders: Sequence[str | Path]) -> dict[str, torch.Tensor]:
-    """Average the weights of checkpoints of one model, one tensor after the other.
+    """Return the mean state dict of several checkpoints of one model, reading one tensor at a time.
 
     Args:
-        folders: checkpoints as ``save_pretrained`` or a Trainer writes them, whole or in parts (safetensors).
+        folders: checkpoints written by ``save_pretrained`` or a Trainer, in safetensors, sharded or not.
 
     Returns:
-        Each saved weight's mean, summed in float32 (float64 stays float64) and given in the type it was saved
-        in; integers are the last folder's. A tied weight is saved once, so load it with ``strict=False``.
+        The mean of each weight in its saved dtype, summed in at least float32. Integer tensors are taken from
+        the last folder. Tied weights are saved only once, so load the result with ``strict=False``.
 
     Raises:
         CheckpointError: no folder, one without weights, a damaged file, or weights of another model.
@@ -201,7 +201,7 @@ def average_checkpoints(folders: Sequence[str | Path]) -> dict[str, torch.Tensor
         )
     paths = [Path(folder).expanduser() for folder in folders]
     with contextlib.ExitStack() as stack:
-        files = [_weights(path, stack) for path in paths]
+        files = [_open_weight_files(path, stack) for path in paths]
         shapes = [{name: file[name].get_slice(name).get_shape() for name in file} for file in files]
         for path, other in zip(paths, shapes, strict=True):
             names = sorted(name for name in other | shapes[0] if other.get(name) != shapes[0].get(name))
@@ -212,10 +212,10 @@ def average_checkpoints(folders: Sequence[str | Path]) -> dict[str, torch.Tensor
                     "only checkpoints of one model can be averaged",
                     "give checkpoints of one run",
                 )
-        return {name: _mean([file[name].get_tensor(name) for file in files]) for name in files[0]}
+        return {name: _average_tensors([file[name].get_tensor(name) for file in files]) for name in files[0]}
 
 
-def _mean(tensors: list[torch.Tensor]) -> torch.Tensor:
+def _average_tensors(tensors: list[torch.Tensor]) -> torch.Tensor:
     last = tensors[-1]
     if not last.is_floating_point():
         return last
@@ -225,8 +225,8 @@ def _mean(tensors: list[torch.Tensor]) -> torch.Tensor:
     return (total / len(tensors)).to(last.dtype)
 
 
-def _weights(folder: Path, stack: contextlib.ExitStack) -> dict[str, Any]:
-    """The open file that holds each weight, by its name."""
+def _open_weight_files(folder: Path, stack: contextlib.ExitStack) -> dict[str, Any]:
+    """Open a checkpoint's safetensors files, and map each weight's name to the file that holds it."""
     import safetensors
 
     whole, index = folder / "model.safetensors", folder / "model.safetensors.index.json"

@@ -1,6 +1,6 @@
-"""Documents to one long row of tokens with end-of-text between them, and the cache that keeps it.
+"""Pack documents into one flat token array, separated by end-of-text tokens, and cache it on disk.
 
-What is in the cache is made once: under a lock, written aside, renamed when complete.
+Each cache entry is built once, under a file lock, in a temporary folder that is renamed when complete.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from filelock import FileLock, Timeout
 from tqdm import tqdm
 
 from hf_decentral.errors import DataError
-from hf_decentral.text.corpus import Corpus, empty
+from hf_decentral.text.corpus import Corpus, empty_dataset_error
 
 logger = logging.getLogger(__name__)
 
@@ -40,8 +40,8 @@ TASK_CHARACTERS = 1 << 18
 QUIET_SECONDS = 5
 
 
-def root(cache_dir: str | None = None) -> Path:
-    """The folder of all caches: the one given, or ``hf_decentral`` in the Hugging Face cache."""
+def get_cache_root(cache_dir: str | None = None) -> Path:
+    """Return ``cache_dir`` if it is given, else the ``hf_decentral`` folder in the Hugging Face cache."""
     if cache_dir:
         return Path(cache_dir).expanduser()
     caches = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
@@ -49,33 +49,33 @@ def root(cache_dir: str | None = None) -> Path:
     return Path(home).expanduser() / "hf_decentral"
 
 
-def key(**parts: object) -> str:
-    """A short name that differs whenever one of the parts differs."""
+def make_cache_key(**parts: object) -> str:
+    """Return a short hash of the keyword arguments, to name a cache entry."""
     return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:20]
 
 
-def once(folder: Path, build: Callable[[Path], Any], complete: Callable[[Path], bool]) -> Path:
-    """Return ``folder``, built by the first process that comes, while the others wait for it.
+def build_once(folder: Path, build: Callable[[Path], Any], complete: Callable[[Path], bool]) -> Path:
+    """Build a cache folder unless it is complete, and return it. One process builds while the others wait.
 
-    A file lock and not a collective: building may take longer than the deadline of the process group, and
-    every process meets an error in it by itself. A process that dies frees its lock.
+    This uses a file lock rather than a collective, because building may outlast the process group's timeout,
+    and so that every process raises a build error itself. A process that dies releases its lock.
     """
     if complete(folder):
         return folder
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with _lock(folder):
+        with _acquire_lock(folder):
             if complete(folder):
                 return folder
-            aside = folder.with_name(f"{folder.name}.partial-{os.getpid()}")
-            shutil.rmtree(aside, ignore_errors=True)
-            aside.mkdir()
+            temporary = folder.with_name(f"{folder.name}.partial-{os.getpid()}")
+            shutil.rmtree(temporary, ignore_errors=True)
+            temporary.mkdir()
             try:
-                build(aside)
+                build(temporary)
                 shutil.rmtree(folder, ignore_errors=True)
-                os.replace(aside, folder)
+                os.replace(temporary, folder)
             finally:
-                shutil.rmtree(aside, ignore_errors=True)
+                shutil.rmtree(temporary, ignore_errors=True)
     except OSError as error:
         raise DataError(
             f"the cache {str(folder.parent)!r} cannot be written ({error})",
@@ -85,7 +85,7 @@ def once(folder: Path, build: Callable[[Path], Any], complete: Callable[[Path], 
     return folder
 
 
-def _lock(folder: Path) -> AbstractContextManager[Any]:
+def _acquire_lock(folder: Path) -> AbstractContextManager[Any]:
     lock = FileLock(f"{folder}.lock")
     try:
         return lock.acquire(timeout=QUIET_SECONDS)
@@ -94,7 +94,7 @@ def _lock(folder: Path) -> AbstractContextManager[Any]:
         return lock.acquire()
 
 
-def progress(description: str, unit: str, total: int | None = None) -> Any:
+def make_progress_bar(description: str, unit: str, total: int | None = None) -> Any:
     """Return a progress bar that appears only for long work, and updates rarely in a log file."""
     interval = 0.5 if sys.stderr.isatty() else QUIET_SECONDS * 2
     return tqdm(
@@ -109,25 +109,25 @@ def progress(description: str, unit: str, total: int | None = None) -> Any:
 
 @dataclass(frozen=True)
 class Packed:
-    """The tokens of a dataset, each array flat and mapped from disk, not read into memory."""
+    """The training and validation tokens of a dataset, as flat memory-mapped arrays."""
 
     train: Tokens  # ``[T]``, an end-of-text after each document
     valid: Tokens
 
 
 def tokenize(texts: Iterable[str], tokenizer: Any) -> Iterator[list[int]]:
-    """The tokens of each document that is not empty, ended by end-of-text."""
+    """Yield the token ids of each non-empty document, followed by the end-of-text token."""
     texts = filter(None, texts)
     while chunk := list(itertools.islice(texts, CHUNK)):
         for tokens in tokenizer(chunk, add_special_tokens=False, return_attention_mask=False)["input_ids"]:
             yield [*tokens, tokenizer.eos_token_id]
 
 
-def _cores() -> int:
+def _count_cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def _tasks(texts: Iterable[str]) -> Iterator[list[str]]:
+def _group_into_tasks(texts: Iterable[str]) -> Iterator[list[str]]:
     task: list[str] = []
     characters = 0
     for text in texts:
@@ -154,18 +154,18 @@ def _tokenize_in_parallel(
 
     # The first call resets the tokenizer's truncation and padding, which is not thread-safe.
     encode(["."])
-    threads = _cores() if getattr(tokenizer, "is_fast", False) else 1
+    threads = _count_cores() if getattr(tokenizer, "is_fast", False) else 1
     pending: deque[Future[tuple[int, Tokens]]] = deque()  # Executor.map would read all text at once
     with ThreadPoolExecutor(threads) as pool:
-        for task in _tasks(texts):
+        for task in _group_into_tasks(texts):
             pending.append(pool.submit(encode, task))
             if len(pending) > 2 * threads:
                 yield pending.popleft().result()
         yield from (future.result() for future in pending)
 
 
-def tokenizer_mark(tokenizer: Any) -> str:
-    """Differs whenever two tokenizers could cut a text differently."""
+def fingerprint_tokenizer(tokenizer: Any) -> str:
+    """Return a string that differs for any two tokenizers that could tokenize a text differently."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is None:
         return f"{type(tokenizer).__name__} {sorted(tokenizer.get_vocab().items())}"
@@ -173,20 +173,24 @@ def tokenizer_mark(tokenizer: Any) -> str:
 
 
 def pack(corpus: Corpus, tokenizer: Any, fraction: float, cache_dir: str | None = None) -> Packed:
-    """Tokenize a dataset once, and map the result. Arguments are those of ``load_text``."""
-    name = key(form=2, text=corpus.fingerprint, tokenizer=tokenizer_mark(tokenizer), fraction=fraction)
-    folder = once(
-        root(cache_dir) / "tokens" / name, lambda aside: _write(corpus, tokenizer, fraction, aside), _complete
+    """Tokenize a corpus, unless it is cached, and memory-map the tokens. ``fraction`` is held out."""
+    name = make_cache_key(
+        form=2, text=corpus.fingerprint, tokenizer=fingerprint_tokenizer(tokenizer), fraction=fraction
+    )
+    folder = build_once(
+        get_cache_root(cache_dir) / "tokens" / name,
+        lambda temporary: _write_token_files(corpus, tokenizer, fraction, temporary),
+        _is_complete,
     )
     kind = json.loads((folder / "about.json").read_text())["type"]
     return Packed(*(np.memmap(folder / f"{part}.bin", dtype=kind, mode="r") for part in ("train", "valid")))
 
 
-def _write(corpus: Corpus, tokenizer: Any, fraction: float, folder: Path) -> None:
+def _write_token_files(corpus: Corpus, tokenizer: Any, fraction: float, folder: Path) -> None:
     kind = np.dtype(np.uint16 if len(tokenizer) <= 1 << 16 else np.uint32)
     texts = {"train": (text for _, text in corpus.train(fraction)), "valid": corpus.valid(fraction)}
     counts = dict.fromkeys(texts, 0)
-    with progress(f"Tokenizing {corpus.name}", "documents", corpus.size) as bar:
+    with make_progress_bar(f"Tokenizing {corpus.name}", "documents", corpus.size) as bar:
         for part, documents in texts.items():
             with (folder / f"{part}.bin").open("wb") as file:
                 for done, tokens in _tokenize_in_parallel(documents, tokenizer, kind):
@@ -196,8 +200,8 @@ def _write(corpus: Corpus, tokenizer: Any, fraction: float, folder: Path) -> Non
                     bar.update(done)
     total = sum(counts.values())
     if total == 0:
-        raise empty(corpus.name)
-    if 0 in counts.values():  # one document, or so few that the other part got none: cut what there is
+        raise empty_dataset_error(corpus.name)
+    if 0 in counts.values():  # too few documents for both splits: split the tokens instead
         row = np.concatenate([np.fromfile(folder / f"{part}.bin", dtype=kind) for part in counts])
         valid = max(1, round(total * fraction))
         row[:-valid].tofile(folder / "train.bin")
@@ -207,8 +211,8 @@ def _write(corpus: Corpus, tokenizer: Any, fraction: float, folder: Path) -> Non
     (folder / "about.json").write_text(json.dumps(about))
 
 
-def _complete(folder: Path) -> bool:
-    """Whether the two files have the lengths that were written down last."""
+def _is_complete(folder: Path) -> bool:
+    """Return whether both token files have the sizes recorded in ``about.json``, which is written last."""
     try:
         about = json.loads((folder / "about.json").read_text())
         size = np.dtype(about["type"]).itemsize

@@ -1,4 +1,4 @@
-"""Sentence pairs: from files, from a dataset, or the small set of the package, as two columns of text.
+"""Load sentence pairs from files, a dataset or the bundled sample, as two text columns.
 
 Rows are either ``{"translation": {"en": "…", "de": "…"}}`` or hold the two sentences in two named columns.
 A corpus may also have one file for each language (`parallel`).
@@ -24,10 +24,10 @@ logger = logging.getLogger(__name__)
 TINY = corpus.TINY.parent
 # Spreadsheets save tab-separated values as .txt.
 SUFFIXES = (*readers.EXTENSIONS, ".txt")
-# The names that a dataset may have for its splits, and ours.
+# Maps the split names that datasets use to ours.
 SPLITS = {"train": "train", **dict.fromkeys(corpus.HELD_OUT, "validation"), "test": "test"}
-# Part of every name in the cache: raise it when the same file would give other rows.
-FORM = 3
+# Part of every cache key. Increase it when the same file would give other rows.
+CACHE_VERSION = 3
 # Pairs held in memory while a file is read.
 BATCH = 10_000
 
@@ -37,10 +37,10 @@ _ADVICE = "name others with --source_lang and --target_lang, or --source_column 
 
 
 def clean(text: str) -> str:
-    """One line of plain text: what a predictions file with one sentence a line can hold.
+    """Normalize a text to a single line, so that a file with one sentence per line can hold it.
 
-    Tabs and line ends of every kind become a space, other control characters (zero included) and byte order
-    marks go, halves of characters become U+FFFD, and space at both ends is stripped. All else is kept.
+    Tabs and all kinds of line ends become a space. Other control characters and byte order marks are removed,
+    lone surrogates become U+FFFD, and leading and trailing whitespace is stripped.
     """
     if text.isprintable():
         return text.strip()
@@ -61,11 +61,11 @@ def load_pairs(
     target_column: str | None = None,
     limit: int | None = None,
 ) -> Any:
-    """Load sentence pairs; with neither files nor a dataset, the small set of the package.
+    """Load sentence pairs from files or a dataset; with neither, load the sample bundled with the package.
 
-    Training rows with a blank side are left out, and their number is logged; the other splits keep all, as an
-    empty reference is scored too. Equal sides are kept. Text is cleaned (`clean`); a file with zero bytes in
-    it is refused. What was read is kept in the cache of `datasets`.
+    Training rows with a blank side are dropped and counted in the log. The other splits keep them, since an
+    empty reference is scored too. Rows with equal sides are kept. Text is normalized by `clean`, and a file
+    with NUL bytes is rejected. The result is stored in the cache of `datasets`.
 
     Args:
         source_lang, target_lang: languages to translate from and to, for example ``en`` and ``de``; the code
@@ -74,38 +74,38 @@ def load_pairs(
         dataset_name: a dataset of the hub (``wmt/wmt14``), or a folder of such files, named by split.
         dataset_config: its configuration (``de-en``).
         source_column, target_column: the two columns, if not named as the languages; numbers if no header.
-        limit: read only the first rows of each split, as many as this.
+        limit: the maximum number of rows to read from each split.
 
     Returns:
-        A `datasets.DatasetDict` of ``train``, ``validation`` and ``test``, as far as they are there, each
+        A `datasets.DatasetDict` of ``train``, ``validation`` and ``test``, where they exist, each
         with the columns ``source`` and ``target``.
 
     Raises:
         DataError: missing, unreadable, empty, a corrupt line, no such column or language.
-        SettingsError: arguments that do not go together.
+        SettingsError: the arguments conflict.
     """
-    import datasets  # heavy
+    import datasets  # slow to import
 
     if limit is not None and limit < 1:
-        raise out_of_range("limit", limit, "a number of rows, from 1 on", "leave it out to read all")
-    sides = _sides(source_lang, target_lang, source_column, target_column)
-    files = _files(dataset_name, sides, train=train, validation=validation, test=test)
+        raise out_of_range("limit", limit, "a number of rows, 1 or more", "leave it out to read all")
+    sides = _choose_columns(source_lang, target_lang, source_column, target_column)
+    files = _validate_files(dataset_name, sides, train=train, validation=validation, test=test)
     if dataset_name is not None:
-        splits = _dataset(dataset_name, dataset_config, sides, limit)
+        splits = _load_dataset(dataset_name, dataset_config, sides, limit)
     else:
-        splits = {split: _read([path], sides, limit) for split, path in files.items()}
-        splits = splits or _tiny(source_lang, target_lang, limit)
+        splits = {split: _load_files([path], sides, limit) for split, path in files.items()}
+        splits = splits or _load_bundled_pairs(source_lang, target_lang, limit)
     if "train" in splits:
-        splits["train"] = _without_blanks(splits["train"], str(files.get("train", dataset_name)))
+        splits["train"] = _drop_blank_pairs(splits["train"], str(files.get("train", dataset_name)))
     return datasets.DatasetDict(splits)
 
 
-def _files(dataset_name: str | None, sides: Columns, **files: str | Path | None) -> dict[str, Path]:
+def _validate_files(dataset_name: str | None, sides: Columns, **files: str | Path | None) -> dict[str, Path]:
     paths = {split: Path(path).expanduser() for split, path in files.items() if path is not None}
     if paths and dataset_name is not None:
         raise SettingsError(
             f"both files and the dataset {dataset_name!r} were given",
-            "pairs come from files (--train_file and its like), from --dataset_name, or from the package",
+            "pairs come from files (such as --train_file), from --dataset_name, or from the package",
             "leave one of them out",
         )
     for path in paths.values():
@@ -116,18 +116,18 @@ def _files(dataset_name: str | None, sides: Columns, **files: str | Path | None)
 def _check_file(path: Path, sides: Columns) -> None:
     if not path.is_file():
         given, advice = f"there is no file {str(path)!r}", "check the path; give a folder as --dataset_name"
-    elif decoding.extension(path) in SUFFIXES or len(parallel.find_files(path, sides)) == 2:
+    elif decoding.get_extension(path) in SUFFIXES or len(parallel.find_files(path, sides)) == 2:
         return
-    elif parallel.is_side(path, sides):
-        raise parallel.missing_side(path, sides)
+    elif parallel.is_language_file(path, sides):
+        raise parallel.missing_language_error(path, sides)
     else:
-        given = f"{str(path)!r} has no known ending"
+        given = f"{str(path)!r} has an unsupported extension"
         names = " and ".join(f"{path.stem}.{name}" for name in sides.names)
         advice = f"export a spreadsheet as CSV; name one file for each language {names}"
     raise DataError(given, "expected .jsonl, .json, .csv, .tsv (also .gz, .bz2, .xz) or .parquet", advice)
 
 
-def _sides(
+def _choose_columns(
     source_lang: str, target_lang: str, source_column: str | None, target_column: str | None
 ) -> Columns:
     """Return the columns to read: those named, else the languages."""
@@ -142,17 +142,19 @@ def _sides(
     return Columns((str(source_column), str(target_column)), advice=_ADVICE)
 
 
-def _read(paths: Sequence[Path], sides: Columns, limit: int | None) -> Any:
+def _load_files(paths: Sequence[Path], sides: Columns, limit: int | None) -> Any:
     """Return the pairs of the files as a dataset that is memory-mapped from the cache."""
     import datasets
 
     groups = [parallel.find_files(path, sides) for path in paths]
-    files = [(path.resolve(), folders.stamps(path, [path])) for group in groups for path in group]
-    name = packing.key(form=FORM, files=files, columns=sides.names, languages=sides.languages, limit=limit)
-    folder = packing.once(
+    files = [(path.resolve(), folders.stat_files(path, [path])) for group in groups for path in group]
+    name = packing.make_cache_key(
+        form=CACHE_VERSION, files=files, columns=sides.names, languages=sides.languages, limit=limit
+    )
+    folder = packing.build_once(
         Path(datasets.config.HF_DATASETS_CACHE) / "hf_decentral_pairs" / name,
-        lambda aside: _write(groups, sides, limit, aside),
-        lambda there: (there / "pairs.arrow").exists() and (there / "warnings.json").exists(),
+        lambda temporary: _write_cache(groups, sides, limit, temporary),
+        lambda entry: (entry / "pairs.arrow").exists() and (entry / "warnings.json").exists(),
     )
     # Warnings are cached too: the rank that read the files may not be the one that logs.
     for warning in json.loads((folder / "warnings.json").read_text()):
@@ -163,7 +165,11 @@ def _read(paths: Sequence[Path], sides: Columns, limit: int | None) -> Any:
 def _read_rows(groups: Sequence[Sequence[Path]], sides: Columns, warnings: list[str]) -> Iterator[list[str]]:
     """Yield the pairs of each group, which is one table or one file for each language."""
     for files in groups:
-        rows = parallel.read(*files) if len(files) == 2 else readers.read(files[0], sides, warnings.append)
+        rows = (
+            parallel.read_pairs(*files)
+            if len(files) == 2
+            else readers.read_rows(files[0], sides, warnings.append)
+        )
         if first := next(rows, None):
             yield first
             yield from rows
@@ -171,7 +177,7 @@ def _read_rows(groups: Sequence[Sequence[Path]], sides: Columns, warnings: list[
             warnings.append(f"{files[0]}: no pairs, skipped")
 
 
-def _write(groups: Sequence[Sequence[Path]], sides: Columns, limit: int | None, folder: Path) -> None:
+def _write_cache(groups: Sequence[Sequence[Path]], sides: Columns, limit: int | None, folder: Path) -> None:
     import pyarrow  # type: ignore[import-untyped]
 
     warnings: list[str] = []
@@ -181,29 +187,29 @@ def _write(groups: Sequence[Sequence[Path]], sides: Columns, limit: int | None, 
     with (
         (folder / "pairs.arrow").open("wb") as file,
         pyarrow.ipc.new_stream(file, schema) as writer,
-        packing.progress(f"Reading {paths[0].name}", "pairs") as bar,
+        packing.make_progress_bar(f"Reading {paths[0].name}", "pairs") as bar,
     ):
         while batch := list(itertools.islice(rows, BATCH)):
-            writer.write_table(pyarrow.table(_cleaned(batch), schema=schema))
+            writer.write_table(pyarrow.table(_clean_pairs(batch), schema=schema))
             count += len(batch)
             bar.update(len(batch))
     if count == 0:
-        raise _no_pairs(", ".join(map(str, paths)))
+        raise _no_pairs_error(", ".join(map(str, paths)))
     (folder / "warnings.json").write_text(json.dumps(warnings))
 
 
-def _cleaned(pairs: list[list[str]]) -> dict[str, list[str]]:
+def _clean_pairs(pairs: list[list[str]]) -> dict[str, list[str]]:
     return {"source": [clean(pair[0]) for pair in pairs], "target": [clean(pair[1]) for pair in pairs]}
 
 
-def _dataset(name: str, config: str | None, sides: Columns, limit: int | None) -> dict[str, Any]:
+def _load_dataset(name: str, config: str | None, sides: Columns, limit: int | None) -> dict[str, Any]:
     path = Path(name).expanduser()
     if path.is_file():
         _check_file(path, sides)
-        return {"train": _read([path], sides, limit)}
+        return {"train": _load_files([path], sides, limit)}
     if path.is_dir():
-        if files := _folder(path, config, sides):
-            return {split: _read(paths, sides, limit) for split, paths in files.items()}
+        if files := _find_split_files(path, config, sides):
+            return {split: _load_files(paths, sides, limit) for split, paths in files.items()}
     elif hub.is_path(name):
         raise DataError(
             f"there is no file or folder {name!r}",
@@ -212,34 +218,36 @@ def _dataset(name: str, config: str | None, sides: Columns, limit: int | None) -
         )
     elif config is None:
         name, _, suffix = name.partition(":")
-        config = suffix or _wmt_config(name, sides)
-    return _loaded(name, config, sides, limit)
+        config = suffix or _infer_wmt_config(name, sides)
+    return _load_hub_pairs(name, config, sides, limit)
 
 
-def _wmt_config(name: str, sides: Columns) -> str | None:
+def _infer_wmt_config(name: str, sides: Columns) -> str | None:
     """Return the configuration of a WMT dataset, which is ``de-en`` for either direction."""
     others = {re.split("[_-]", language)[0] for language in sides.names} - {"en"}
-    if hub.full_id(name).startswith("wmt/") and sides.languages and len(others) == 1:
+    if hub.resolve_id(name).startswith("wmt/") and sides.languages and len(others) == 1:
         return f"{others.pop()}-en"
     return None
 
 
-def _folder(folder: Path, config: str | None, sides: Columns) -> dict[str, list[Path]]:
+def _find_split_files(folder: Path, config: str | None, sides: Columns) -> dict[str, list[Path]]:
     """Return the files of each split; none if only `datasets` can read the folder."""
-    if hub.is_saved(folder):
+    if hub.is_saved_dataset(folder):
         return {}
-    if declared := hub.declared_files(folder, config):
+    if declared := hub.read_card_files(folder, config):
         splits = {SPLITS[split]: paths for split, paths in declared.items() if split in SPLITS}
         files = list(itertools.chain(*splits.values()))
         return (
-            splits if all(decoding.extension(file) in SUFFIXES and file.is_file() for file in files) else {}
+            splits
+            if all(decoding.get_extension(file) in SUFFIXES and file.is_file() for file in files)
+            else {}
         )
     if config is not None and (folder / config).is_dir():
         folder /= config
     elif config not in (None, "default"):
         logger.warning("%s has no configuration %r; the whole folder is read", folder, config)
     files = _list_folder(folder, sides)
-    return folders.pair_splits(folder, files) if files else {}
+    return folders.assign_pair_splits(folder, files) if files else {}
 
 
 def _list_folder(folder: Path, sides: Columns) -> list[Path]:
@@ -249,44 +257,48 @@ def _list_folder(folder: Path, sides: Columns) -> list[Path]:
     both_sides = {*corpora, *corpora.values()}
     others = [file for file in visible if file not in both_sides]
     # Beside a parallel corpus, a .txt file is only a table if it is named as a split.
-    named = [file for file in others if folders.has_split(folder, file) and not parallel.is_side(file, sides)]
+    named = [
+        file
+        for file in others
+        if folders.has_split(folder, file) and not parallel.is_language_file(file, sides)
+    ]
     if corpora and not (
         folders.select_files(others, readers.EXTENSIONS) or folders.select_files(named, SUFFIXES)
     ):
         folders.warn_skipped(folder, visible, both_sides)
         return list(corpora)
     files = folders.select_files(others, readers.EXTENSIONS, (".arrow", ".zip", ".zst"), SUFFIXES)
-    if files and decoding.extension(files[0]) in SUFFIXES:
+    if files and decoding.get_extension(files[0]) in SUFFIXES:
         folders.warn_skipped(folder, visible, files)
         return files
-    if not files and (lone := [file for file in others if parallel.is_side(file, sides)]):
-        raise parallel.missing_side(lone[0], sides)
+    if not files and (lone := [file for file in others if parallel.is_language_file(file, sides)]):
+        raise parallel.missing_language_error(lone[0], sides)
     return []
 
 
-def _loaded(name: str, config: str | None, sides: Columns, limit: int | None) -> dict[str, Any]:
+def _load_hub_pairs(name: str, config: str | None, sides: Columns, limit: int | None) -> dict[str, Any]:
     splits: dict[str, Any] = {}
     for split, rows in hub.load_splits(name, config).items():
         if split in SPLITS and SPLITS[split] not in splits:
             if len(rows) == 0:
-                raise _no_pairs(f"{name}, {split}")
+                raise _no_pairs_error(f"{name}, {split}")
             splits[SPLITS[split]] = rows.select(range(min(limit or len(rows), len(rows)))).map(
-                _columns,
+                _extract_pairs,
                 batched=True,
                 fn_kwargs={"place": f"a row of {f'{name}, {split}'!r}", "sides": sides},
                 remove_columns=rows.column_names,
             )
     if not splits:
-        raise _no_pairs(name)
+        raise _no_pairs_error(name)
     return splits
 
 
-def _columns(batch: dict[str, list[Any]], place: str, sides: Columns) -> dict[str, list[str]]:
+def _extract_pairs(batch: dict[str, list[Any]], place: str, sides: Columns) -> dict[str, list[str]]:
     rows = (dict(zip(batch, values, strict=True)) for values in zip(*batch.values(), strict=True))
-    return _cleaned([sides.texts(row, place) for row in rows])
+    return _clean_pairs([sides.texts(row, place) for row in rows])
 
 
-def _without_blanks(rows: Any, name: str) -> Any:
+def _drop_blank_pairs(rows: Any, name: str) -> Any:
     whole = rows.filter(
         lambda sources, targets: [bool(s and t) for s, t in zip(sources, targets, strict=True)],
         batched=True,
@@ -304,10 +316,10 @@ def _without_blanks(rows: Any, name: str) -> Any:
     return whole
 
 
-def _tiny(source_lang: str, target_lang: str, limit: int | None) -> dict[str, Any]:
-    """The pairs of the package: 8 of 10 to train on, 1 to validate on, 1 to test with.
+def _load_bundled_pairs(source_lang: str, target_lang: str, limit: int | None) -> dict[str, Any]:
+    """Return the bundled sample, split 80/10/10 into training, validation and test pairs.
 
-    A hash of the English side chooses, so that both directions, and German and French, split alike.
+    A hash of the English side picks the split, so it is the same in both directions and for all languages.
     """
     shipped = {path.name.removesuffix(".permissive.jsonl"): path for path in TINY.glob("*.permissive.jsonl")}
     languages = {re.split("[_-]", name)[0] for name in (source_lang, target_lang)}
@@ -318,7 +330,7 @@ def _tiny(source_lang: str, target_lang: str, limit: int | None) -> dict[str, An
             f"it has {', '.join(sorted(shipped))}, in both directions",
             "give your own with --train_file, or --dataset_name",
         )
-    rows = _read([path], _sides(source_lang, target_lang, None, None), None)
+    rows = _load_files([path], _choose_columns(source_lang, target_lang, None, None), None)
     parts: dict[str, list[int]] = {"train": [], "validation": [], "test": []}
     for number, text in enumerate(rows["source" if source_lang.startswith("en") else "target"]):
         tenth = int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") % 10
@@ -326,5 +338,5 @@ def _tiny(source_lang: str, target_lang: str, limit: int | None) -> dict[str, An
     return {split: rows.select(numbers[:limit]) for split, numbers in parts.items()}
 
 
-def _no_pairs(name: str) -> DataError:
+def _no_pairs_error(name: str) -> DataError:
     return DataError(f"{name!r} holds no pairs", "expected at least one row", "give another one")

@@ -14,16 +14,16 @@ LINE_CHARACTERS = 1 << 24
 
 def _split_name(file: Path) -> tuple[Path, str]:
     """Return the corpus and the language that a name gives: ``train`` and ``en`` for ``train.en.txt.gz``."""
-    file = decoding.uncompressed(file)
+    file = decoding.strip_compression(file)
     if file.suffix.lower() == ".txt":
         file = file.with_suffix("")
     return file.with_suffix(""), file.suffix[1:]
 
 
-def is_side(file: Path, sides: Columns) -> bool:
-    """Return whether a file is named after the source or the target."""
+def is_language_file(file: Path, sides: Columns) -> bool:
+    """Return whether a file's suffix names the source or the target language, as in ``train.en``."""
     language = _split_name(file)[1]
-    if language.isdecimal() or decoding.extension(file) in readers.EXTENSIONS:
+    if language.isdecimal() or decoding.get_extension(file) in readers.EXTENSIONS:
         return False
     return any(sides.find(name, [language]) == language for name in sides.names)
 
@@ -32,7 +32,7 @@ def match_files(files: Iterable[Path], sides: Columns) -> list[tuple[Path, Path]
     """Return the source and target file of each corpus that has both."""
     corpora: dict[Path, dict[str, Path]] = {}
     for file in sorted(files):
-        if is_side(file, sides):
+        if is_language_file(file, sides):
             corpus, language = _split_name(file)
             corpora.setdefault(corpus, {}).setdefault(language, file)
     found = ([each.get(sides.find(name, each)) for name in sides.names] for each in corpora.values())
@@ -41,7 +41,7 @@ def match_files(files: Iterable[Path], sides: Columns) -> list[tuple[Path, Path]
 
 def find_files(file: Path, sides: Columns) -> tuple[Path, ...]:
     """Return the source and target file of the corpus that a file belongs to; for a table, only itself."""
-    if not is_side(file, sides):
+    if not is_language_file(file, sides):
         return (file,)
     corpus, language = _split_name(file)
     names = ((other, *_split_name(other)) for other in file.parent.iterdir())
@@ -49,7 +49,7 @@ def find_files(file: Path, sides: Columns) -> tuple[Path, ...]:
     return next((pair for pair in match_files([file, *others], sides) if file in pair), (file,))
 
 
-def missing_side(file: Path, sides: Columns) -> DataError:
+def missing_language_error(file: Path, sides: Columns) -> DataError:
     """Return the error for a file of one language without that of the other."""
     corpus = _split_name(file)[0].name
     return DataError(
@@ -59,8 +59,8 @@ def missing_side(file: Path, sides: Columns) -> DataError:
     )
 
 
-def read(source: Path, target: Path) -> Iterator[list[str]]:
-    """Yield the lines of two files side by side.
+def read_pairs(source: Path, target: Path) -> Iterator[list[str]]:
+    """Yield each line of the source file with the same line of the target file.
 
     Raises:
         DataError: a file is unreadable, or their numbers of lines differ.
@@ -73,7 +73,7 @@ def read(source: Path, target: Path) -> Iterator[list[str]]:
             "expected the same number, each line the translation of the same line in the other file",
             "restore the files; if one was filtered, remove the same lines from the other",
         )
-    both = (decoding.whole_lines(file, LINE_CHARACTERS) for file in (source, target))
+    both = (decoding.read_whole_lines(file, LINE_CHARACTERS) for file in (source, target))
     for (_, one), (_, other) in zip(*both, strict=False):  # either may end with blank lines
         yield [one, other]
 
@@ -81,7 +81,7 @@ def read(source: Path, target: Path) -> Iterator[list[str]]:
 def _count_lines(file: Path) -> tuple[int, int]:
     """Return the number of lines, and that of the last one that is not blank."""
     count = end = 0
-    for count, line in decoding.whole_lines(file, LINE_CHARACTERS):
+    for count, line in decoding.read_whole_lines(file, LINE_CHARACTERS):
         if not line.isspace():
             end = count
     return count, end

@@ -1,4 +1,4 @@
-"""Text for pretraining: find it, tokenize it once, hand every worker its own batches."""
+"""Load a pretraining dataset, tokenize it once, and give each worker its own batches."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ from typing import Any
 from hf_decentral.errors import out_of_range
 from hf_decentral.text import packing
 from hf_decentral.text import tokenizer as tokenizers
-from hf_decentral.text.batches import ContextBatches, StreamBatches, first_tokens, validation
+from hf_decentral.text.batches import (
+    ContextBatches,
+    StreamBatches,
+    make_validation_batches,
+    read_validation_tokens,
+)
 from hf_decentral.text.corpus import Corpus, resolve
 
 __all__ = ["TextData", "load_text", "resolve"]
@@ -17,7 +22,7 @@ __all__ = ["TextData", "load_text", "resolve"]
 
 @dataclass(frozen=True)
 class TextData:
-    """A dataset and its tokenizer, of transformers."""
+    """A pretraining corpus with its tokenizer, from which workers draw batches."""
 
     corpus: Corpus
     tokenizer: Any
@@ -27,10 +32,10 @@ class TextData:
     def batches(
         self, block_size: int, batch_size: int | Fraction, *, worker: int = 0, workers: int = 1, seed: int = 0
     ) -> ContextBatches | StreamBatches:
-        """This worker's endless training batches; a fractional ``batch_size`` is their mean size.
+        """Return an endless iterator of this worker's training batches. A fractional size is their mean.
 
         Raises:
-            DataError: less text than one step of all workers takes.
+            DataError: there is too little text for one global batch.
         """
         if self.packed is not None:
             return ContextBatches(
@@ -43,13 +48,15 @@ class TextData:
     def validation(
         self, block_size: int, batch_size: int, *, worker: int = 0, workers: int = 1, limit: int = 0
     ) -> list[Any]:
-        """This worker's part of at most ``limit`` validation contexts (0: all; of a stream, 1,024)."""
+        """Return this worker's batches of at most ``limit`` validation contexts (0: all; streams: 1,024)."""
         if self.packed is not None:
             tokens = self.packed.valid
         else:
             limit = limit or 1024
-            tokens = first_tokens(self.corpus, self.tokenizer, self.fraction, limit * block_size)
-        return validation(tokens, block_size, batch_size, worker=worker, workers=workers, limit=limit)
+            tokens = read_validation_tokens(self.corpus, self.tokenizer, self.fraction, limit * block_size)
+        return make_validation_batches(
+            tokens, block_size, batch_size, worker=worker, workers=workers, limit=limit
+        )
 
 
 def load_text(
@@ -69,17 +76,17 @@ def load_text(
         text_column: the column, or JSON key, that holds the text.
         validation_fraction: share of the documents to hold out where the dataset has no split for it.
         streaming: tokenize while training, and keep nothing on disk.
-        cache_dir: where to keep tokenizers and tokens; the default lies in the Hugging Face cache.
+        cache_dir: where to keep tokenizers and tokens; the default is in the Hugging Face cache.
 
     Raises:
-        DataError: the text or the tokenizer cannot be had.
-        SettingsError: a share that leaves nothing to train on.
+        DataError: the text or the tokenizer cannot be loaded.
+        SettingsError: ``validation_fraction`` is out of range.
     """
     if not 0.0 < validation_fraction <= 0.5:
         raise out_of_range(
             "--validation_fraction", validation_fraction, "more than 0 and at most 0.5", "0.05 is usual"
         )
     corpus = resolve(dataset, text_column, streaming=streaming)
-    loaded = tokenizers.load(tokenizer, corpus, validation_fraction, cache_dir)
+    loaded = tokenizers.load_tokenizer(tokenizer, corpus, validation_fraction, cache_dir)
     packed = None if streaming else packing.pack(corpus, loaded, validation_fraction, cache_dir)
     return TextData(corpus, loaded, validation_fraction, packed)

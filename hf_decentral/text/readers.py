@@ -16,7 +16,7 @@ from typing import Any
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, delimited
-from hf_decentral.text.columns import Columns, JsonFloat, Number
+from hf_decentral.text.columns import Columns, JsonFloat, NumericText
 
 logger = logging.getLogger(__name__)
 
@@ -35,21 +35,21 @@ _NOT_JSON_LINES = re.compile(r"\s*(?:\[\s*[{\]]|\{\s*\n|\{.*[\[{] *\r?\n)")
 _NEXT_VALUE = re.compile(r"[^\s,]|\Z")
 
 
-def read(path: Path, columns: Columns, warn: delimited.Warn = logger.warning) -> Iterator[list[str]]:
-    """Yield the text of the columns for each row; ``warn`` is called with what was ambiguous.
+def read_rows(path: Path, columns: Columns, warn: delimited.Warn = logger.warning) -> Iterator[list[str]]:
+    """Yield the text of the wanted columns for each row, and call ``warn`` about ambiguous content.
 
     Raises:
         DataError: the file is unreadable or malformed, or a column is missing or not text.
     """
-    extension = decoding.extension(path)
+    extension = decoding.get_extension(path)
     if extension == ".parquet":
-        return _parquet(path, columns)
+        return _read_parquet(path, columns)
     if extension in JSON:
-        return _refuse_numeric_columns(_json(path, columns), path, columns)
-    return delimited.read(path, columns, warn)
+        return _refuse_numeric_columns(_read_json(path, columns), path, columns)
+    return delimited.read_rows(path, columns, warn)
 
 
-def _parquet(path: Path, columns: Columns) -> Iterator[list[str]]:
+def _read_parquet(path: Path, columns: Columns) -> Iterator[list[str]]:
     import pyarrow.parquet  # type: ignore[import-untyped]  # slow to import
 
     place = repr(str(path))
@@ -59,14 +59,14 @@ def _parquet(path: Path, columns: Columns) -> Iterator[list[str]]:
             for batch in file.iter_batches(batch_size=1_000, columns=columns.present(unread) or None):
                 yield from (columns.texts(unread | row, place) for row in batch.to_pylist())
     except (OSError, pyarrow.ArrowException) as error:
-        raise decoding.unreadable(path, error) from error
+        raise decoding.unreadable_error(path, error) from error
 
 
-def _json(path: Path, columns: Columns) -> Iterator[list[str]]:
+def _read_json(path: Path, columns: Columns) -> Iterator[list[str]]:
     name = repr(str(path))
     # Only a .json file may hold a whole table in one object; in JSON lines, a list is a wrong cell.
-    nested = decoding.extension(path) == ".json"
-    for line, record in records(path):
+    nested = decoding.get_extension(path) == ".json"
+    for line, record in read_json_records(path):
         for row in _unnest(record, columns) if nested else [record]:
             if row:
                 yield columns.texts(row, f"line {line} of {name}", numbers=True)
@@ -81,7 +81,7 @@ def _refuse_numeric_columns(rows: Iterator[list[str]], path: Path, columns: Colu
                 seen.add(type(cell))
         yield list(map(str, row))
     for name, seen in zip(columns.names, kinds, strict=True):
-        if seen == {Number}:
+        if seen == {NumericText}:
             given = f"column {name!r} of {str(path)!r} holds only numbers"
             raise DataError(given, f"expected some text in the first {SAMPLE_ROWS:,} rows", columns.advice)
     yield from (list(map(str, row)) for row in rows)
@@ -98,33 +98,35 @@ def _unnest(record: dict[str, Any], columns: Columns) -> list[dict[str, Any]]:
     return [record]
 
 
-def records(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
+def read_json_records(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yield the line number (from 1) and each object of a file of JSON lines, or of a JSON array."""
-    head = "".join(piece for _, piece in itertools.islice(decoding.lines(path, 200), 20))
-    for number, value in _json_values(path) if _NOT_JSON_LINES.match(head) else _json_lines(path):
+    head = "".join(chunk for _, chunk in itertools.islice(decoding.read_lines(path, 200), 20))
+    for number, value in (
+        _stream_json_values(path) if _NOT_JSON_LINES.match(head) else _parse_json_lines(path)
+    ):
         if not isinstance(value, dict):
-            raise _no_object(path, number, f"it is a {type(value).__name__}")
+            raise _invalid_json_error(path, number, f"it is a {type(value).__name__}")
         yield number, value
 
 
-def _longest_object(path: Path) -> int:
-    return TABLE_CHARACTERS if decoding.extension(path) == ".json" else ROW_CHARACTERS
+def _get_object_limit(path: Path) -> int:
+    return TABLE_CHARACTERS if decoding.get_extension(path) == ".json" else ROW_CHARACTERS
 
 
-def _json_lines(path: Path) -> Iterator[tuple[int, Any]]:
-    for number, line in decoding.whole_lines(path, _longest_object(path)):
+def _parse_json_lines(path: Path) -> Iterator[tuple[int, Any]]:
+    for number, line in decoding.read_whole_lines(path, _get_object_limit(path)):
         try:
             if text := line.lstrip("\ufeff").strip():
                 yield number, _DECODER.decode(text)
         except (ValueError, RecursionError) as error:
-            raise _no_object(path, number, _cause(error)) from error
+            raise _invalid_json_error(path, number, _describe_json_error(error)) from error
         except MemoryError as error:
-            raise decoding.out_of_memory(path, number) from error
+            raise decoding.out_of_memory_error(path, number) from error
 
 
-def _json_values(path: Path) -> Iterator[tuple[int, Any]]:
+def _stream_json_values(path: Path) -> Iterator[tuple[int, Any]]:
     """Yield the items of an array, or indented objects, without loading the whole file as `json` would."""
-    pieces = (piece for _, piece in decoding.lines(path, BLOCK))
+    chunks = (chunk for _, chunk in decoding.read_lines(path, BLOCK))
     text, position, number, in_array = "", 0, 1, False
     while True:
         start = next(_NEXT_VALUE.finditer(text, position)).start()
@@ -135,42 +137,42 @@ def _json_values(path: Path) -> Iterator[tuple[int, Any]]:
         try:
             value, position = _DECODER.raw_decode(text, start)
         except RecursionError as error:
-            raise _no_object(path, number, _cause(error)) from error
+            raise _invalid_json_error(path, number, _describe_json_error(error)) from error
         except ValueError as error:
-            longest = ROW_CHARACTERS if in_array else _longest_object(path)
+            longest = ROW_CHARACTERS if in_array else _get_object_limit(path)
             if len(text) - start > longest:
-                part = f"the unfinished or malformed value ({_cause(error)}) at line {number}"
-                raise decoding.too_long(path, part, longest) from error
+                part = f"the unfinished or malformed value ({_describe_json_error(error)}) at line {number}"
+                raise decoding.too_long_error(path, part, longest) from error
             # The value may only be incomplete. Doubling keeps the retries linear in its length.
-            if more := _take(pieces, max(BLOCK, len(text) - start)):
+            if more := _take_characters(chunks, max(BLOCK, len(text) - start)):
                 text, position = text[start:] + more, 0
                 continue
             if start < len(text):
-                raise _no_object(path, number, _cause(error)) from error
+                raise _invalid_json_error(path, number, _describe_json_error(error)) from error
             if in_array:
-                raise _no_object(path, number, "the file ends before the array's ]") from error
+                raise _invalid_json_error(path, number, "the file ends before the array's ]") from error
             return
         yield number, value
         number += text.count("\n", start, position)
 
 
-def _take(pieces: Iterator[str], characters: int) -> str:
+def _take_characters(chunks: Iterator[str], characters: int) -> str:
     taken = []
-    while characters > 0 and (piece := next(pieces, "")):
-        taken.append(piece)
-        characters -= len(piece)
+    while characters > 0 and (chunk := next(chunks, "")):
+        taken.append(chunk)
+        characters -= len(chunk)
     return "".join(taken)
 
 
-def _cause(error: Exception) -> str:
+def _describe_json_error(error: Exception) -> str:
     if isinstance(error, json.JSONDecodeError):  # its own line number is relative to the buffer
         return f"{error.msg}: {error.doc[max(0, error.pos - 20) : error.pos + 20]!r}"
     return "it is nested too deeply" if isinstance(error, RecursionError) else str(error)
 
 
-def _no_object(path: Path, number: int, cause: str) -> DataError:
+def _invalid_json_error(path: Path, number: int, cause: str) -> DataError:
     return DataError(
-        f"line {number} of {str(path)!r} is no JSON object ({cause})",
+        f"line {number} of {str(path)!r} is not a JSON object ({cause})",
         "expected one JSON object on each line, or one array of objects",
         "correct or remove it; a file of plain text is named .txt",
     )

@@ -1,6 +1,6 @@
-"""Tokenizers: by name, from a folder, or a byte-level BPE trained on the text at hand and kept in the cache.
+"""Load a tokenizer by name or from a folder, or train a byte-level BPE on the data and cache it.
 
-A text for pretraining gets one with an end-of-text token; sentence pairs get one for both languages.
+Pretraining gets a tokenizer with an end-of-text token; translation gets one that both languages share.
 """
 
 from __future__ import annotations
@@ -13,53 +13,53 @@ from typing import Any
 
 from hf_decentral.errors import DataError, out_of_range
 from hf_decentral.text import packing
-from hf_decentral.text.corpus import READER_VERSION, Corpus, empty
+from hf_decentral.text.corpus import READER_VERSION, Corpus, empty_dataset_error
 
 logger = logging.getLogger(__name__)
 
 END_OF_TEXT = "<|endoftext|>"
-# 256 bytes and end-of-text, and what two bytes of a token file can number.
-SMALLEST_TEXT, LARGEST_TEXT = 257, 65_536
+# At least the 256 bytes and end-of-text; at most what fits the uint16 of a token file.
+MIN_TEXT_VOCABULARY, MAX_TEXT_VOCABULARY = 257, 65_536
 # A BPE of some thousand merges no longer changes after this much text.
 TRAINING_CHARACTERS = 50_000_000
 
 PAD, EOS, UNK, BOS = SPECIAL = ("<pad>", "</s>", "<unk>", "<s>")
 # 256 bytes and the four above.
-SMALLEST = 260
-# Pieces of text seen less often than this do not become a token, so that a small text gets a small
-# vocabulary whose every token is seen often enough to be learned: 662 tokens of 480 pairs, 8,218 of 20,000.
-SEEN = 20
-# Of more pairs than this, as many are read, evenly spread: enough to see which pieces are frequent.
-MOST_PAIRS = 1_000_000
+MIN_PAIR_VOCABULARY = 260
+# Rarer subwords do not become tokens, so a small dataset gets a small vocabulary whose tokens are all
+# frequent enough to be learned: 662 tokens for 480 pairs, 8,218 for 20,000.
+MIN_FREQUENCY = 20
+# Larger datasets are subsampled evenly to this many pairs, which is enough to find the frequent subwords.
+MAX_TRAINING_PAIRS = 1_000_000
 
 
-def load(name: str, corpus: Corpus, fraction: float, cache_dir: str | None = None) -> Any:
-    """Load, or train and cache, a tokenizer of transformers with an end-of-text token.
+def load_tokenizer(name: str, corpus: Corpus, fraction: float, cache_dir: str | None = None) -> Any:
+    """Load a pretraining tokenizer with an end-of-text token, or train and cache one.
 
-    ``name`` is one on the hub (``gpt2``), a folder, or ``bpe:SIZE``, trained on the documents that are not
-    held out.
+    ``name`` is an id on the Hub (``gpt2``), a folder, or ``bpe:SIZE`` for a BPE that is trained on the
+    training documents.
 
     Raises:
         DataError: it cannot be loaded or has no end-of-text, or the size is out of range.
     """
     if name.startswith("bpe:"):
         size = name.removeprefix("bpe:")
-        if not size.isdecimal() or not SMALLEST_TEXT <= int(size) <= LARGEST_TEXT:
+        if not size.isdecimal() or not MIN_TEXT_VOCABULARY <= int(size) <= MAX_TEXT_VOCABULARY:
             raise DataError(
                 f"--tokenizer is {name!r}",
-                f"expected bpe:SIZE with a whole number from {SMALLEST_TEXT} (256 bytes and end-of-text) to "
-                f"{LARGEST_TEXT}",
+                f"expected bpe:SIZE with a whole number from {MIN_TEXT_VOCABULARY} (256 bytes and "
+                f"end-of-text) to {MAX_TEXT_VOCABULARY}",
                 "a small text needs no more than bpe:2048",
             )
-        texts = _training_texts(corpus, fraction)
-        tokenizer = _trained(texts, f"{corpus.fingerprint} {fraction}", int(size), cache_dir)
+        texts = _iter_training_texts(corpus, fraction)
+        tokenizer = _load_or_train_bpe(texts, f"{corpus.fingerprint} {fraction}", int(size), cache_dir)
         _warn_if_changed(tokenizer, corpus, fraction, int(size), cache_dir)
     else:
-        tokenizer = _from_folder(name)
+        tokenizer = _load_pretrained(name)
     if tokenizer.eos_token_id is None:
         raise DataError(
             f"tokenizer {name!r} has no end-of-text token",
-            "expected an eos_token, which stands between documents",
+            "expected an eos_token, which separates documents",
             "set eos_token in its tokenizer_config.json, or use another tokenizer",
         )
     tokenizer.model_max_length = int(1e30)  # documents are cut into contexts after they are tokenized
@@ -71,10 +71,10 @@ def _warn_if_changed(
 ) -> None:
     """Warn if an earlier reader gave these files another vocabulary, on which checkpoints may depend."""
     unversioned = corpus.fingerprint.removesuffix(READER_VERSION)
-    earlier = _cache_folder(f"{unversioned} {fraction}", size, cache_dir)
+    earlier = _get_cache_folder(f"{unversioned} {fraction}", size, cache_dir)
     if unversioned == corpus.fingerprint or not (earlier / "tokenizer_config.json").exists():
         return
-    if _from_folder(str(earlier)).get_vocab() != tokenizer.get_vocab():
+    if _load_pretrained(str(earlier)).get_vocab() != tokenizer.get_vocab():
         logger.warning(
             "An earlier version read %s differently (line ends or held-out files) and trained another "
             "vocabulary. Checkpoints of that version need --tokenizer %s",
@@ -83,12 +83,12 @@ def _warn_if_changed(
         )
 
 
-def _cache_folder(mark: str, size: int, cache_dir: str | None, sentences: bool = False) -> Path:
-    name = packing.key(form=2, size=size, text=mark, sentences=sentences and SEEN)
-    return packing.root(cache_dir) / "tokenizers" / name
+def _get_cache_folder(fingerprint: str, size: int, cache_dir: str | None, sentences: bool = False) -> Path:
+    name = packing.make_cache_key(form=2, size=size, text=fingerprint, sentences=sentences and MIN_FREQUENCY)
+    return packing.get_cache_root(cache_dir) / "tokenizers" / name
 
 
-def _from_folder(name: str) -> Any:
+def _load_pretrained(name: str) -> Any:
     import transformers
 
     folder = Path(name).expanduser()
@@ -107,7 +107,7 @@ def _from_folder(name: str) -> Any:
         ) from error
 
 
-def _training_texts(corpus: Corpus, fraction: float) -> Iterator[str]:
+def _iter_training_texts(corpus: Corpus, fraction: float) -> Iterator[str]:
     read = 0
     for _, text in corpus.train(fraction):
         read += len(text)
@@ -115,69 +115,76 @@ def _training_texts(corpus: Corpus, fraction: float) -> Iterator[str]:
         if read >= TRAINING_CHARACTERS:
             return
     if read == 0:
-        raise empty(corpus.name)
+        raise empty_dataset_error(corpus.name)
 
 
 def load_vocabulary(pairs: Any, size: int = 32_000, cache_dir: str | None = None) -> Any:
-    """Train a tokenizer on pairs, or load it where the same pairs were met before.
+    """Train a BPE tokenizer for both languages of the pairs, or load it from the cache.
 
     Args:
         pairs: the training split of `load_pairs`.
-        size: largest number of tokens; a small text ends with fewer (`SEEN`).
-        cache_dir: where to keep it; the default lies in the Hugging Face cache.
+        size: the maximum vocabulary size; a small dataset gets fewer tokens (`MIN_FREQUENCY`).
+        cache_dir: where to cache it; the default is in the Hugging Face cache.
 
     Returns:
-        A `PreTrainedTokenizerFast` with pad, eos, unk and bos. It ends each sequence with eos, splits words
-        of the text that look like a special token, has a token for every byte, so that nothing is unknown,
-        and decodes text without space at its ends to exactly that text.
+        A `PreTrainedTokenizerFast` with pad, eos, unk and bos. It appends eos to each sequence, and treats
+        special tokens inside the text as ordinary text. Every byte has a token, so nothing is unknown, and
+        decoding restores any text without leading or trailing whitespace exactly.
 
     Raises:
         SettingsError: a size below the 256 bytes and the special tokens.
         DataError: the cache cannot be written.
     """
-    if size < SMALLEST:
+    if size < MIN_PAIR_VOCABULARY:
         raise out_of_range(
-            "vocabulary_size", size, f"at least {SMALLEST} (256 bytes, 4 special)", "32000 is the paper's"
+            "vocabulary_size",
+            size,
+            f"at least {MIN_PAIR_VOCABULARY} (256 bytes, 4 special)",
+            "32000 is the paper's",
         )
-    # Differs where the text does, and nowhere else: every worker, on every host, must find the same.
+    # Hash the content, not paths or times: workers on different hosts must get the same key.
     digest = hashlib.sha256()
-    for chunk in _chunks(pairs):
+    for chunk in _iter_sentence_batches(pairs):
         digest.update("\n".join(chunk).encode())
-    return _trained(_chunks(pairs), digest.hexdigest(), size, cache_dir, sentences=True)
+    return _load_or_train_bpe(
+        _iter_sentence_batches(pairs), digest.hexdigest(), size, cache_dir, sentences=True
+    )
 
 
-def _chunks(pairs: Any) -> Iterator[list[str]]:
-    step = -(-len(pairs) // MOST_PAIRS)
+def _iter_sentence_batches(pairs: Any) -> Iterator[list[str]]:
+    step = -(-len(pairs) // MAX_TRAINING_PAIRS)
     chosen = pairs if step == 1 else pairs.select(range(0, len(pairs), step))
     for batch in chosen.select_columns(["source", "target"]).iter(batch_size=10_000):
         yield batch["source"]
         yield batch["target"]
 
 
-def _trained(texts: Any, mark: str, size: int, cache_dir: str | None, *, sentences: bool = False) -> Any:
-    """A tokenizer trained on ``texts``, or the one in the cache that was trained on a text of this mark."""
+def _load_or_train_bpe(
+    texts: Any, fingerprint: str, size: int, cache_dir: str | None, *, sentences: bool = False
+) -> Any:
+    """Return the cached tokenizer for this fingerprint, and train it on ``texts`` first if there is none."""
     import transformers
 
-    folder = packing.once(
-        _cache_folder(mark, size, cache_dir, sentences),
-        lambda aside: _train(texts, size, sentences).save_pretrained(str(aside)),
+    folder = packing.build_once(
+        _get_cache_folder(fingerprint, size, cache_dir, sentences),
+        lambda temporary: _train_bpe(texts, size, sentences).save_pretrained(str(temporary)),
         lambda folder: (folder / "tokenizer_config.json").exists(),
     )
     return transformers.AutoTokenizer.from_pretrained(str(folder))
 
 
-def _train(texts: Any, size: int, sentences: bool) -> Any:
-    """A byte-level BPE, for sentences or for documents."""
+def _train_bpe(texts: Any, size: int, sentences: bool) -> Any:
+    """Train a byte-level BPE tokenizer, for sentence pairs if ``sentences`` is set, else for documents."""
     import tokenizers
     import transformers
 
     bpe = tokenizers.Tokenizer(tokenizers.models.BPE())
-    # A space before the first word of a sentence, as before the others: a word is one token wherever it is.
+    # With a prefix space, the first word of a sentence gets the same token as it would elsewhere.
     bpe.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=sentences)
     bpe.decoder = tokenizers.decoders.ByteLevel()
     trainer = tokenizers.trainers.BpeTrainer(
         vocab_size=size,
-        min_frequency=SEEN if sentences else 0,
+        min_frequency=MIN_FREQUENCY if sentences else 0,
         special_tokens=list(SPECIAL) if sentences else [END_OF_TEXT],
         initial_alphabet=tokenizers.pre_tokenizers.ByteLevel.alphabet(),
         show_progress=False,

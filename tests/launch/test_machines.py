@@ -142,7 +142,7 @@ def test_nat_is_named_on_both(tmp_path):
 def test_a_failure_ends_all_and_is_shown_everywhere_as_text(two):
     first, other = start_waiting(two, "--processes 2")
     late = two.launch(1, first.join_line())
-    assert late.end() == 2 and "no place for this machine" in late.output
+    assert late.end() == 2 and "no place" in late.output
     (two.folders[0] / "fail1").touch()  # its sibling and the other machine ignore SIGTERM
     for launcher in (first, other):
         assert launcher.end() == 1
@@ -180,7 +180,7 @@ def test_a_worker_that_exits_early_is_named(two, ending):
     else:
         first.process.terminate()
         assert (first.end(), other.end()) == (143, 143)
-        assert "did not handle the signal: expect no new checkpoint" in first.output
+        assert "no new checkpoint" in first.output
 
 
 def test_signals_on_both_machines_reach_each_worker_once_and_a_slow_save_is_awaited(two):

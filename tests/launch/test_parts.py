@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import shlex
 import socket
 import subprocess
@@ -54,21 +55,21 @@ def typed(monkeypatch, capsys, tmp_path):
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("train.py --machines 2", "Neither --machines nor --join was given before the script's name"),
+        ("train.py --machines 2", "--machines nor --join"),
         ("--machines 0 train.py", "Expected 1 to 256"),
-        ("--machines 2 --join 192.0.2.1 train.py", "--machines was given with --join"),
+        ("--machines 2 --join 192.0.2.1 train.py", "with --join"),
         ("--join 192.0.2.1:port train.py", "Copy the line"),
         ("--join a..b train.py", "Copy the line"),
         ("--machines 2 --port 70000 train.py", "0 to 65535"),
-        ("--machines 2 --address alpha train.py", "an IP address of this machine"),
+        ("--machines 2 --address alpha train.py", "--address='alpha'"),
         ("--machines 2 --address 192.0.2.1 train.py", "cannot be opened at 192.0.2.1"),
-        ("--machines 2 trian.py", "There is no file 'trian.py'"),
-        ("--machines 2 -m json.absent", "There is no module 'json.absent'"),
+        ("--machines 2 trian.py", "file 'trian.py'"),
+        ("--machines 2 -m json.absent", "module 'json.absent'"),
         ("--machines 2 trl sft", "-m trl.scripts.sft"),
         ("--machines 2 -m llamafactory.cli train a.yaml", "-m llamafactory.launcher"),
-        ("--machines 2 -m torch.distributed.run train.py", "with no launcher before it"),
-        ("--machines 2 venv/bin/accelerate launch train.py", "with no launcher before it"),
-        ("--machines 2 -m email", "'email' is a package without a __main__"),
+        ("--machines 2 -m torch.distributed.run train.py", "FLAGS train.py"),
+        ("--machines 2 venv/bin/accelerate launch train.py", "FLAGS train.py"),
+        ("--machines 2 -m email", "__main__"),
         ("--machines 2 sh train.py", "it is a command"),
         ("--machines 2 --topology rnig train.py", "Did you mean 'ring'?"),
         ("--machines 2 --set acum=8 train.py", "Did you mean 'accum'?"),
@@ -127,7 +128,7 @@ def test_a_dry_run_with_elastic_names_the_lighthouse_and_the_slots(typed):
 def test_the_default_yields_to_whatever_is_named(monkeypatch, tmp_path, named, in_script, expected):
     from hf_decentral.trainer.arguments import DecentralizedTrainingArguments, resolve_arguments
 
-    for name, value in settings.settings_environment(named).items():
+    for name, value in settings.make_settings_environment(named).items():
         monkeypatch.setenv(name, value)
     run = resolve_arguments(DecentralizedTrainingArguments(output_dir=str(tmp_path), **in_script))
     assert (run.topology, run.averaging) == expected
@@ -137,7 +138,7 @@ def test_flags_come_before_the_environment_and_the_file(monkeypatch, tmp_path):
     (tmp_path / "run.yaml").write_text("topology: ring\naccum: 2\nhosts: [2, 1]\norder: atc\n")
     monkeypatch.setenv("DECENTRAL_CONFIG", str(tmp_path / "run.yaml"))
     monkeypatch.setenv("DECENTRAL_ACCUM", "8")
-    named = settings.find_named({"topology": "aer"})
+    named = settings.collect_settings({"topology": "aer"})
     assert named == {"topology": "aer", "accum": "8", "hosts": "2,1", "order": "atc"}
 
 
@@ -149,7 +150,7 @@ def test_gpus_are_counted_with_stand_ins(monkeypatch):
     gpus = devices.find_gpus()
     assert (devices.count_processes(None, 3), devices.count_processes(None, 0)) == (3, 1)
     assert devices.describe_devices(replace(FIRST, gpus=gpus, processes=3)) == "2 x A100, 1 x T4"
-    with pytest.raises(SettingsError, match="--processes 4 was given on a machine with 3 GPUs"):
+    with pytest.raises(SettingsError, match="--processes 4 .* 3 GPUs"):
         devices.count_processes(4, 3)
     monkeypatch.setenv("ACCELERATE_USE_CPU", "true")
     assert devices.find_gpus() == []
@@ -158,7 +159,7 @@ def test_gpus_are_counted_with_stand_ins(monkeypatch):
 def test_unequal_gpus_pass_but_not_a_mix_with_cpus_nor_with_elastic():
     first, other = replace(FIRST, gpus=["T4"]), replace(OTHER, gpus=["A100"] * 2, processes=2)
     assert not problems(other, first=first)
-    assert "beta (192.0.2.2) has 2 GPUs and alpha (192.0.2.1) has none" in problems(other)
+    assert re.search(r"beta \(192.0.2.2\).* 2 GPUs.*alpha \(192.0.2.1\)", problems(other))
     assert "--processes 1 on every machine" in problems(other, replace(OFFER, elastic=True), first)
 
 
@@ -187,16 +188,16 @@ def test_configuration_files_are_compared_but_not_their_line_endings(monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("address", "problem", "cure"),
+    ("address", "problem", "advice"),
     [
         ("192.0.2.2", addresses.NO_ROUTE, "Add a route or a VPN"),
         ("192.0.2.2", STALLS, "Lower the MTU"),
-        ("127.0.0.1", addresses.REFUSED, "join at the address that the first machine prints"),
+        ("127.0.0.1", addresses.REFUSED, "join at the address"),
     ],
 )
-def test_each_broken_link_has_its_cure(address, problem, cure):
+def test_each_broken_link_has_its_advice(address, problem, advice):
     links = {"a": {"b": Link(problem)}, "b": {"a": Link("", address)}}
-    assert cure in problems(replace(OTHER, address=address), links=links)
+    assert advice in problems(replace(OTHER, address=address), links=links)
 
 
 def test_only_well_formed_messages_are_read():

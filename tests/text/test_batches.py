@@ -19,7 +19,12 @@ from hypothesis import strategies as st
 
 from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.text import TokenBatches, encode, lengths, load_pairs, load_vocabulary
-from hf_decentral.text.batches import ContextBatches, StreamBatches, first_tokens, validation
+from hf_decentral.text.batches import (
+    ContextBatches,
+    StreamBatches,
+    make_validation_batches,
+    read_validation_tokens,
+)
 from hf_decentral.text.corpus import Corpus, resolve
 from tests.text.test_packing import Bytes
 
@@ -75,7 +80,7 @@ def test_the_seed_sets_the_order() -> None:
 
 @settings(max_examples=40, deadline=None)
 @given(before=st.integers(0, 30), contexts=st.integers(8, 40))
-def test_going_on_gives_what_would_have_come(before: int, contexts: int) -> None:
+def test_resuming_continues_exactly(before: int, contexts: int) -> None:
     whole = ContextBatches(row(contexts), 4, 2, worker=1, workers=3, seed=5)
     for _ in range(before):
         next(whole)
@@ -86,7 +91,7 @@ def test_going_on_gives_what_would_have_come(before: int, contexts: int) -> None
         assert torch.equal(next(whole), next(resumed))
 
 
-def test_other_numbers_of_workers_go_on_without_reading_again() -> None:
+def test_resuming_with_fewer_workers_repeats_no_context() -> None:
     readers = [ContextBatches(row(64), 4, 2, worker=w, workers=4) for w in range(4)]
     seen = {number for _ in range(3) for reader in readers for number in numbers(next(reader))}
     two = [ContextBatches(row(64), 4, 2, worker=w, workers=2) for w in range(2)]
@@ -112,7 +117,7 @@ def test_streams_of_workers_share_no_document() -> None:
 
 
 @pytest.mark.parametrize("before", [0, 1, 5, 40])
-def test_a_stream_goes_on_exactly_and_over_its_end(before: int) -> None:
+def test_a_stream_resumes_exactly_across_epochs(before: int) -> None:
     whole = stream(1, 2)
     for _ in range(before):
         next(whole)
@@ -136,21 +141,24 @@ def test_a_stream_of_blank_documents_does_not_hang() -> None:
 
 def test_first_tokens_of_a_stream_are_held_out_ones() -> None:
     result = Corpus("made", "made", lambda skip: (f"{k:03d}" for k in range(skip, 100)))
-    tokens = first_tokens(result, Bytes(), 0.1, 8)
+    tokens = read_validation_tokens(result, Bytes(), 0.1, 8)
     assert bytes(tokens[:3].tolist()) == b"005" and tokens[3] == 256 and bytes(tokens[4:7].tolist()) == b"015"
 
 
 @settings(max_examples=40, deadline=None)
 @given(workers=st.integers(1, 5), contexts=st.integers(1, 40), limit=st.integers(0, 50))
 def test_validation_is_shared_out_whole(workers: int, contexts: int, limit: int) -> None:
-    parts = [validation(row(contexts), 4, 3, worker=w, workers=workers, limit=limit) for w in range(workers)]
+    parts = [
+        make_validation_batches(row(contexts), 4, 3, worker=w, workers=workers, limit=limit)
+        for w in range(workers)
+    ]
     seen = sorted(number for part in parts for batch in part for number in numbers(batch))
     assert len(seen) == len(set(seen)) == (min(limit, contexts) if limit else contexts)
 
 
 def test_no_whole_validation_context() -> None:
     with pytest.raises(DataError, match=r"validation text makes 0 contexts"):
-        validation(row(1)[:3], 4, 1, worker=0, workers=1, limit=0)
+        make_validation_batches(row(1)[:3], 4, 1, worker=0, workers=1, limit=0)
 
 
 LENGTHS = st.lists(st.tuples(st.integers(1, 30), st.integers(1, 30)), min_size=1, max_size=120)
@@ -169,9 +177,11 @@ def dealt(of: Any, max_tokens: int, workers: int, epoch: int = 0, **settings: An
 
 @settings(max_examples=200, deadline=None)
 @given(rows=LENGTHS, max_tokens=st.integers(30, 200), workers=st.integers(1, 6), epoch=st.integers(0, 3))
-def test_the_laws(rows: list[tuple[int, int]], max_tokens: int, workers: int, epoch: int) -> None:
+def test_token_batches_are_balanced_bounded_and_complete(
+    rows: list[tuple[int, int]], max_tokens: int, workers: int, epoch: int
+) -> None:
     if len(rows) < workers:
-        with pytest.raises(DataError, match=f"Each of {workers} workers"):
+        with pytest.raises(DataError, match=f" {workers} workers"):
             dealt(rows, max_tokens, workers)
         return
     result = dealt(rows, max_tokens, workers, epoch)
@@ -241,7 +251,7 @@ def test_longer_rows_can_be_left_out() -> None:
     batches = TokenBatches(rows, 40, worker=0, workers=1, seed=0, drop_longer_than=10)
     assert batches.left_out == 2
     assert sorted(itertools.chain.from_iterable(batches)) == [0, 3]
-    with pytest.raises(DataError, match=r"training pairs is 1 \(3 longer(.|\n)*Each of 2 workers"):
+    with pytest.raises(DataError, match=r" 1 \(3 (.|\n)* 2 workers"):
         TokenBatches(rows, 40, worker=0, workers=2, seed=0, drop_longer_than=5)
 
 

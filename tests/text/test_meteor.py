@@ -29,7 +29,7 @@ def only_what_a_test_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 
     monkeypatch.delenv("NLTK_DATA", raising=False)
     monkeypatch.setattr(nltk.data, "path", [str(tmp_path / "nowhere")])
-    metrics._read.cache_clear()
+    metrics._read_wordnet.cache_clear()
 
 
 def test_values_that_nltk_publishes_and_synonyms():
@@ -169,11 +169,11 @@ def test_what_nltk_cannot_or_will_not_read_is_said(tmp_path):
     lies = small_wordnet.unpacked(tmp_path)
     for wrong in ("no such form\n", "07\tnoun.artifact\t1\n"):
         (lies / "lexnames").write_text(wrong)
-        with pytest.raises(SettingsError, match=r"cannot be read \((.|\n)*Fetch it again"):
+        with pytest.raises(SettingsError, match=rf"{lies}' cannot be read(.|\n)*nltk.downloader"):
             meteor(["a"], ["a"], wordnet=tmp_path)
     (lies / "lexnames").write_text(small_wordnet.FILES["lexnames"])
     assert meteor(["auto"], ["car"], wordnet=tmp_path) > 0
-    metrics._read.cache_clear()
+    metrics._read_wordnet.cache_clear()
     (lies / "lexnames").chmod(0o666)  # what others may write, nltk does not trust (since 3.10)
     with pytest.raises(SettingsError, match=r"cannot be read(.|\n)*chmod go-w"):
         meteor(["auto"], ["car"], wordnet=tmp_path)

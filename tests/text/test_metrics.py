@@ -10,7 +10,7 @@ import numpy
 import pytest
 
 from hf_decentral.errors import DataError
-from hf_decentral.text.metrics import bleu, checked, meteor
+from hf_decentral.text.metrics import bleu, meteor, validate_inputs
 from tests.text import small_wordnet
 
 
@@ -55,5 +55,5 @@ def test_columns_arrays_and_generators_are_lists(score):
 
 
 def test_every_prediction_gets_a_list_of_references():
-    assert checked(["a", ""], ["b", ("c", "")]) == (["a", ""], [["b"], ["c", ""]])
-    assert checked([], [], least=0) == ([], [])
+    assert validate_inputs(["a", ""], ["b", ("c", "")]) == (["a", ""], [["b"], ["c", ""]])
+    assert validate_inputs([], [], least=0) == ([], [])

@@ -122,7 +122,7 @@ def _build(folder: str, log: str) -> None:
             file.write("built\n")
         (aside / "done").write_text("yes")
 
-    packing.once(Path(folder) / "thing", build, lambda there: (there / "done").exists())
+    packing.build_once(Path(folder) / "thing", build, lambda there: (there / "done").exists())
 
 
 def test_of_many_processes_one_builds(tmp_path: Path) -> None:
@@ -162,30 +162,30 @@ def test_a_trained_tokenizer_gives_the_text_back_and_is_the_same_each_time(tmp_p
 @pytest.mark.parametrize("name", ["bpe:", "bpe:12", "bpe:many", "bpe:70000"])
 def test_sizes_that_cannot_be(name: str, tmp_path: Path) -> None:
     with pytest.raises(DataError, match="Expected bpe:SIZE"):
-        tokenizers.load(name, made_of(["a"]), 0.1, str(tmp_path))
+        tokenizers.load_tokenizer(name, made_of(["a"]), 0.1, str(tmp_path))
 
 
 def test_a_tokenizer_that_is_not_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     with pytest.raises(DataError, match="cannot be loaded"):
-        tokenizers.load(str(tmp_path / "nothing"), made_of(["a"]), 0.1)
+        tokenizers.load_tokenizer(str(tmp_path / "nothing"), made_of(["a"]), 0.1)
 
 
 def test_gpt2s_own_two_files_are_enough(tmp_path: Path) -> None:
     data = Path(__file__).parents[3] / "shared" / "data" / "gpt2-bpe"
     if not data.exists():
         pytest.skip("GPT-2's vocabulary is not beside this checkout")
-    loaded = tokenizers.load(str(data), made_of(["a"]), 0.1)
+    loaded = tokenizers.load_tokenizer(str(data), made_of(["a"]), 0.1)
     assert loaded("Hello world")["input_ids"] == [15496, 995]
     assert (len(loaded), loaded.eos_token_id) == (50257, 50256)
 
 
 def test_threads_give_the_tokens_of_a_serial_pass_with_progress(tmp_path: Path, monkeypatch, capsys) -> None:
-    monkeypatch.setattr(packing, "_cores", lambda: 4)
+    monkeypatch.setattr(packing, "_count_cores", lambda: 4)
     monkeypatch.setattr(packing, "TASK_CHARACTERS", 100)
     monkeypatch.setattr(packing, "QUIET_SECONDS", 0)
     source = made_of([f"cat {k} ☃ <|endoftext|>" * (k % 9) for k in range(300)])
-    tokenizer = tokenizers.load("bpe:300", source, 0.1, str(tmp_path))
+    tokenizer = tokenizers.load_tokenizer("bpe:300", source, 0.1, str(tmp_path))
     tokenizer.backend_tokenizer.enable_truncation(4)
     packed = packing.pack(source, tokenizer, 0.1, str(tmp_path))
     serial = packing.tokenize((text for _, text in source.train(0.1)), tokenizer)
@@ -194,7 +194,7 @@ def test_threads_give_the_tokens_of_a_serial_pass_with_progress(tmp_path: Path, 
 
 
 def test_all_cores_tokenize_at_once(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(packing, "_cores", lambda: 3)
+    monkeypatch.setattr(packing, "_count_cores", lambda: 3)
     monkeypatch.setattr(packing, "TASK_CHARACTERS", 1)
     barrier = threading.Barrier(3, timeout=30)
 
@@ -217,6 +217,6 @@ def test_caches_of_the_earlier_reader_are_not_served(tmp_path: Path, caplog) -> 
     misread = corpus.Corpus("a", released, lambda skip: iter([text]))
     assert 13 in packing.pack(misread, Bytes(), 0.05, cache).train
     assert 13 not in packing.pack(corpus.resolve(str(path)), Bytes(), 0.05, cache).train
-    earlier = tokenizers.load("bpe:300", misread, 0.05, cache)
+    earlier = tokenizers.load_tokenizer("bpe:300", misread, 0.05, cache)
     assert load_text(str(path), "bpe:300", cache_dir=cache).tokenizer.get_vocab() != earlier.get_vocab()
     assert f"--tokenizer {earlier.name_or_path}" in caplog.text

@@ -90,7 +90,7 @@ def test_blank_sides_are_dropped_from_training_only_and_equal_ones_kept(
 BAD = {
     "empty.jsonl": (b"", "holds no pairs"),
     "blank.jsonl": (b"\n \r\n", "holds no pairs"),
-    "torn.jsonl": (lines(*ROWS) + b'\n{"translation": {"en": "x', r"line 5 of '[^']*torn\.jsonl' is no JSON"),
+    "torn.jsonl": (lines(*ROWS) + b'\n{"translation": {"en": "x', r"line 5 of '[^']*torn\.jsonl'.*JSON"),
     "list.jsonl": (lines(*ROWS) + b"[1]\n", r"line 4 of .*it is a list"),
     "deep.jsonl": (b'{"a": ' + b"[" * 200_000, r"line 1 of"),
     "zero.jsonl": (lines(*ROWS) + b"\0\0", "zero bytes"),
@@ -126,15 +126,15 @@ def test_a_torn_archive_is_named(tmp_path: Path) -> None:
 def test_missing_files_and_unknown_endings(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="no file"):
         load_pairs("en", "de", test=tmp_path / "a.jsonl")
-    with pytest.raises(DataError, match="no known ending"):
+    with pytest.raises(DataError, match=r"a\.xlsx.*extension"):
         load_pairs("en", "de", test=write(tmp_path / "a.xlsx", b"a\tb\n"))
 
 
 def test_arguments_that_do_not_go_together(tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", lines(*ROWS))
-    with pytest.raises(SettingsError, match="Only one column"):
+    with pytest.raises(SettingsError, match="column.*'text'"):
         load_pairs("en", "de", train=path, source_column="text")
-    with pytest.raises(SettingsError, match="Both files and the dataset 'wmt14'"):
+    with pytest.raises(SettingsError, match="files.*'wmt14'"):
         load_pairs("en", "de", train=path, dataset_name="wmt14")
     with pytest.raises(SettingsError, match="limit=0"):
         load_pairs("en", "de", train=path, limit=0)

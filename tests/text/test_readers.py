@@ -33,7 +33,7 @@ def read(tmp_path):
     def run(name, content, columns=("en", "de"), warning=None):
         (tmp_path / name).write_bytes(content.encode() if isinstance(content, str) else content)
         warnings = []
-        rows = list(readers.read(tmp_path / name, Columns(columns, languages=True), warnings.append))
+        rows = list(readers.read_rows(tmp_path / name, Columns(columns, languages=True), warnings.append))
         assert len(warnings) == bool(warning) and all(warning in text for text in warnings), warnings
         return rows
 
@@ -156,9 +156,13 @@ def test_an_endless_line_is_refused_before_it_is_read(tmp_path, monkeypatch, nam
     # The archive is cut short, so reading to its end would give another error.
     path.write_bytes(gzip.compress((start + "a" * 1_000_000).encode())[:-20])
     with pytest.raises(DataError, match=f"{name}' is longer than the limit of {limit:,} characters"):
-        list(parallel.read(path, path) if ".en" in name else readers.read(path, Columns(("en", "de"))))
+        list(
+            parallel.read_pairs(path, path)
+            if ".en" in name
+            else readers.read_rows(path, Columns(("en", "de")))
+        )
 
 
 def test_a_line_at_the_limit_is_whole(tmp_path):
     (tmp_path / "a").write_text("abc\ndefg")
-    assert list(decoding.whole_lines(tmp_path / "a", 4)) == [(1, "abc\n"), (2, "defg")]
+    assert list(decoding.read_whole_lines(tmp_path / "a", 4)) == [(1, "abc\n"), (2, "defg")]

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hf_decentral.errors import SettingsError
 from hf_decentral.text import load_pairs, load_vocabulary
 from hf_decentral.text.pairs import clean
-from hf_decentral.text.tokenizer import SMALLEST
+from hf_decentral.text.tokenizer import MIN_PAIR_VOCABULARY
 
 ODD = [
     "",
@@ -58,7 +58,7 @@ def test_real_sentences_come_back(real: dict[str, Path]) -> None:
 def test_a_small_text_has_a_small_vocabulary(vocabulary: Any, tiny: Any) -> None:
     assert 400 < len(vocabulary) < 1_000
     assert len(load_vocabulary(tiny["train"], 300)) == 300
-    assert len(load_vocabulary(tiny["train"].select(range(3)))) == SMALLEST
+    assert len(load_vocabulary(tiny["train"].select(range(3)))) == MIN_PAIR_VOCABULARY
     with pytest.raises(SettingsError, match="vocabulary_size=259"):
         load_vocabulary(tiny["train"], 259)
 
