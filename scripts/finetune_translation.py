@@ -69,31 +69,31 @@ DEFAULTS = {
 }
 
 
-def by_mode(name: str, text: str) -> Any:
-    """A flag whose default depends on whether a model is fine-tuned."""
+def mode_option(name: str, text: str) -> Any:
+    """Declare a flag whose default depends on whether a pretrained model is fine-tuned."""
     scratch, pretrained = DEFAULTS[name]
     return option(f"{text} Default: {scratch}, with --model {pretrained}.")
 
 
 @dataclass
 class Settings(DecentralizedSeq2SeqTrainingArguments):
-    """Every flag may also stand in the --recipe; a flag that is given wins over the recipe."""
+    """The script's flags. Each may also be set in the --recipe; the command line takes precedence."""
 
     recipe: str | None = option("YAML file with defaults for all other flags.")
     source_lang: str = option("Language of the source, as the data names it.", "en")
     target_lang: str = option("Language of the target; it also chooses BLEU's tokenizer.", "de")
     train_file: str | None = option("Pairs to train on: JSON, JSONL, CSV, TSV or Parquet.")
-    validation_file: str | None = option("The same, to validate on.")
-    test_file: str | None = option("The same, to translate and score at the end.")
+    validation_file: str | None = option("Pairs to validate on.")
+    test_file: str | None = option("Pairs to translate and score at the end.")
     dataset_name: str | None = option(
         "Hub id, or a folder of train, valid and test files; default: a small set."
     )
     dataset_config_name: str | None = option("Its configuration, as de-en of wmt/wmt14.")
     source_column: str | None = option("Name or number of the source column, if not named as its language.")
     target_column: str | None = option("Column of the target.")
-    max_samples: int | None = option("Most pairs of each split.")
-    max_eval_samples: int | None = option("Most pairs to validate on.")
-    max_predict_samples: int | None = option("Most pairs to translate and score.")
+    max_samples: int | None = option("Maximum pairs of each split.")
+    max_eval_samples: int | None = option("Maximum pairs to validate on.")
+    max_predict_samples: int | None = option("Maximum pairs to translate and score.")
     eval_only: bool = option("Validate, translate and score without training, as does --max_steps 0.", False)
     prepare_only: bool = option("Download the model and tokenize the data into the cache, then exit.", False)
     model: str | None = option("Checkpoint to fine-tune: Marian, T5, mBART ... by name or folder.")
@@ -104,19 +104,23 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     )
     vocabulary_size: int = option("Tokens of the BPE that both languages share.", 32_000)
     prefix: str | None = option("Put before each source, as T5 needs; default: from the model's config.")
-    max_source_length: int = option("Tokens of a source; what is longer is cut.", 128)
-    max_target_length: int = option("Tokens of a target; what is longer is cut.", 128)
-    max_tokens: int = by_mode("max_tokens", "Tokens of a step over all workers: longer side, with padding.")
-    length_penalty: float = option("Of beam search; above 0 favours long translations.", 0.6)
-    average_last: int = option("Average the weights of so many last checkpoints before translating.", 0)
+    max_source_length: int = option("Maximum tokens of a source; longer ones are truncated.", 128)
+    max_target_length: int = option("Maximum tokens of a target; longer ones are truncated.", 128)
+    max_tokens: int = mode_option(
+        "max_tokens", "Tokens of a step over all workers: longer side, with padding."
+    )
+    length_penalty: float = option("Length penalty of beam search; above 0 favours long translations.", 0.6)
+    average_last: int = option("Average the weights of the last N checkpoints before translating.", 0)
     wordnet: str | None = option("Folder or zip of WordNet, for METEOR; default: where nltk looks.")
     cache_dir: str | None = option("Where vocabularies are kept; default: in the Hugging Face cache.")
-    learning_rate: float = by_mode("learning_rate", "Highest learning rate.")
-    lr_scheduler_type: str = by_mode("lr_scheduler_type", "Schedule of the learning rate.")
-    warmup_steps: float = by_mode("warmup_steps", "Steps (below 1: share of the run) of rising rate.")
-    label_smoothing_factor: float = by_mode("label_smoothing_factor", "Label smoothing, in training only.")
-    adam_epsilon: float = by_mode("adam_epsilon", "Epsilon of Adam.")
-    generation_num_beams: int = option("Beams of the search.", 4)
+    learning_rate: float = mode_option("learning_rate", "Highest learning rate.")
+    lr_scheduler_type: str = mode_option("lr_scheduler_type", "Schedule of the learning rate.")
+    warmup_steps: float = mode_option("warmup_steps", "Steps (below 1: share of the run) of rising rate.")
+    label_smoothing_factor: float = mode_option(
+        "label_smoothing_factor", "Label smoothing, in training only."
+    )
+    adam_epsilon: float = mode_option("adam_epsilon", "Epsilon of Adam.")
+    generation_num_beams: int = option("Number of beams in beam search.", 4)
 
     def __post_init__(self) -> None:
         for name, (scratch, pretrained) in DEFAULTS.items():
@@ -134,9 +138,10 @@ class Loader(DataLoader[Any]):
 
 
 class TranslationTrainer(DecentralizedSeq2SeqTrainer):
-    """Batches by tokens, this worker's own; validation without label smoothing, each row counted once."""
+    """A Trainer that batches by token count, and validates without label smoothing."""
 
-    def batches(self) -> TokenBatches:
+    def build_sampler(self) -> TokenBatches:
+        """Return the sampler of this worker's batches."""
         s = self.args
         tokens = s.max_tokens // (s.world_size * s.gradient_accumulation_steps)
         sides = lengths(self.train_dataset)
@@ -147,7 +152,7 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
     def get_train_dataloader(self) -> Loader:
         return Loader(
             self.train_dataset,
-            batch_sampler=self.batches(),
+            batch_sampler=self.build_sampler(),
             collate_fn=self.data_collator,
             num_workers=self.args.dataloader_num_workers,
             pin_memory=self.args.dataloader_pin_memory and self.args.device.type == "cuda",
@@ -169,9 +174,9 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
         finally:
             self.label_smoother = smoother
 
-    def target_tokens(self) -> int:
-        """Target tokens that all workers have trained on up to now, those after a resume included."""
-        batches, targets, total = self.batches(), lengths(self.train_dataset)[:, 1], 0
+    def count_target_tokens(self) -> int:
+        """Return the target tokens that all workers have trained on since step 0. Collective."""
+        batches, targets, total = self.build_sampler(), lengths(self.train_dataset)[:, 1], 0
         left, epoch = self.state.global_step * self.args.gradient_accumulation_steps, 0
         while left > 0:
             batches.set_epoch(epoch)
@@ -180,8 +185,8 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
         return sum(self.plugin.handler.gather(total))
 
 
-def check(s: Settings) -> None:
-    """Refuse bad settings before anything is downloaded."""
+def check_settings(s: Settings) -> None:
+    """Reject invalid settings before anything is downloaded."""
     counts = ("max_samples", "max_tokens", "vocabulary_size", "max_source_length", "max_target_length")
     at_least(s, 1, (*counts, "generation_num_beams", "max_eval_samples", "max_predict_samples"))
     at_least(s, 0, ("average_last", "learning_rate", "weight_decay"))
@@ -195,18 +200,18 @@ def check(s: Settings) -> None:
         raise unsupported("finetune_translation.py", "its batches by tokens are planned for fixed workers")
 
 
-def check_ahead(s: Settings) -> None:
-    """Refuse before training what could not be averaged or scored after it."""
+def check_scoring(s: Settings) -> None:
+    """Check before training that checkpoints can be averaged and translations scored afterwards."""
     if s.average_last and s.save_strategy == "no" and not s.eval_only:
-        average_checkpoints([])  # says what to do
-    bleu(["-"], ["-"], target_lang=s.target_lang)  # whether sacrebleu and what the language needs are here
+        average_checkpoints([])  # raises an error with advice
+    bleu(["-"], ["-"], target_lang=s.target_lang)  # fails now if sacrebleu or its tokenizer is missing
     warning = wordnet_warning(s.wordnet)
     if warning and s.process_index == 0:  # the worker that scores
         logging.warning(warning)
 
 
 def read_pairs(s: Settings) -> dict[str, Any]:
-    """The splits as text. Without a test split, the validation pairs are translated."""
+    """Return the splits as text. Without a test split, the validation pairs serve as one."""
     pairs = load_pairs(
         s.source_lang, s.target_lang, train=s.train_file, validation=s.validation_file, test=s.test_file,
         dataset_name=s.dataset_name, dataset_config=s.dataset_config_name,
@@ -224,7 +229,7 @@ def read_pairs(s: Settings) -> dict[str, Any]:
         if split is not None:
             splits[name] = split.select(range(most)) if most and most < len(split) else split
     if "test" in splits:
-        check_ahead(s)
+        check_scoring(s)
     elif s.eval_only:
         raise DataError(
             "--eval_only was given with training pairs only",
@@ -245,8 +250,8 @@ def choose_inner_dropout(s: Settings) -> float | None:
     return read_inner_dropout(latest) if latest else None
 
 
-def prepare(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
-    """The model, its tokenizer, and each split as text and as tokens. Needs no other worker."""
+def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
+    """Return the model, its tokenizer, and each split as text and as tokens. Not collective."""
     set_seed(s.seed)
     pairs = read_pairs(s)
     if s.model is None:
@@ -276,10 +281,10 @@ def prepare(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
     return model, tokenizer, {name: (pairs[name], encoded[name]) for name in pairs}
 
 
-def begin(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLog]:
-    """The Trainer, the splits, and a timer."""
+def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLog]:
+    """Return the Trainer, the splits, and the callback that logs and times the steps."""
     with preparing(resolve_arguments(s).comm_timeout):  # hosts may finish hours apart
-        model, tokenizer, data = prepare(s)
+        model, tokenizer, data = load_model_and_data(s)
     encoded = {name: tokens for name, (_, tokens) in data.items()}
     if "validation" not in data and s.eval_strategy != "no" and not s.load_best_model_at_end:
         s.eval_strategy = IntervalStrategy.NO
@@ -293,7 +298,7 @@ def begin(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLog]:
         eval_dataset=encoded.get("validation"),
         processing_class=tokenizer,
     )
-    # These models' own loss is the mean over a batch's tokens, whatever count they are told; having told one,
+    # These models' own loss is the mean over a batch's tokens, whatever count they are given. With a count,
     # the stock Trainer would multiply it by the number of workers.
     trainer.model_accepts_loss_kwargs = False
     timer = MetricsLog(trainer.plugin)
@@ -301,8 +306,8 @@ def begin(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLog]:
     return trainer, data, timer
 
 
-def use_last(trainer: TranslationTrainer, number: int) -> None:
-    """Put the mean of the last checkpoints' weights into the model."""
+def load_checkpoint_average(trainer: TranslationTrainer, number: int) -> None:
+    """Load the mean of the last ``number`` checkpoints' weights into the model."""
     saved = CheckpointDir(trainer.args.output_dir, TRAINER_PREFIX).list_complete()
     # A higher step than the last one is of another run in the same folder.
     folders = [folder for step, folder in saved.items() if step <= trainer.state.global_step]
@@ -311,7 +316,7 @@ def use_last(trainer: TranslationTrainer, number: int) -> None:
 
 
 def translate(trainer: TranslationTrainer, encoded: Any) -> list[str]:
-    """The consensus' translations, the same on every worker."""
+    """Return the consensus model's translations, on every worker."""
     trainer.args.predict_with_generate = True
     order = np.argsort(-lengths(encoded)[:, 0], kind="stable")  # a batch takes as long as its longest row
     tokens = trainer.predict(encoded.select(order)).predictions[np.argsort(order)]
@@ -320,8 +325,8 @@ def translate(trainer: TranslationTrainer, encoded: Any) -> list[str]:
     return [clean(text) for text in tokenizer.batch_decode(tokens, skip_special_tokens=True)]
 
 
-def score(s: Settings, predictions: list[str], references: list[str]) -> dict[str, Any]:
-    """BLEU and, where WordNet is found, METEOR."""
+def compute_scores(s: Settings, predictions: list[str], references: list[str]) -> dict[str, Any]:
+    """Return BLEU and, if WordNet is installed, METEOR."""
     scored = bleu(predictions, references, target_lang=s.target_lang)
     scores: dict[str, Any] = {"bleu": scored.score, "bleu_signature": scored.signature, "meteor": None}
     if find_wordnet(s.wordnet) is None:
@@ -331,11 +336,13 @@ def score(s: Settings, predictions: list[str], references: list[str]) -> dict[st
     return scores
 
 
-def describe(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLog) -> dict[str, Any]:
-    """What summary.json says of the training. Collective."""
+def summarize_training(
+    trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLog
+) -> dict[str, Any]:
+    """Return the training's entries for summary.json. Collective."""
     s, plugin = trainer.args, trainer.plugin
     steps, meter = trainer.state.global_step, timer.meter
-    tokens = trainer.target_tokens() if steps else 0
+    tokens = trainer.count_target_tokens() if steps else 0
     inner = f", inner dropout {s.inner_dropout:g}" if s.inner_dropout and not s.model else ""
     return {
         "task": "translation",
@@ -360,8 +367,8 @@ def describe(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLo
     }
 
 
-def final_loss(trainer: TranslationTrainer) -> float:
-    """The validation loss of the final model; computed unless the last step has done so."""
+def compute_final_loss(trainer: TranslationTrainer) -> float:
+    """Return the final model's validation loss, evaluating only if the last step has not."""
     s, state = trainer.args, trainer.state
     known = {line["step"]: line["eval_loss"] for line in state.log_history if "eval_loss" in line}
     if state.global_step in known and not (s.average_last or s.load_best_model_at_end):
@@ -370,15 +377,15 @@ def final_loss(trainer: TranslationTrainer) -> float:
     return float(trainer.evaluate()["eval_loss"])
 
 
-def finish(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLog) -> None:
-    """Validate, translate, and write everything; all workers take part, worker 0 writes."""
-    s, about = trainer.args, describe(trainer, data, timer)
+def save_results(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLog) -> None:
+    """Validate, translate and save. All workers must call it; worker 0 writes the files."""
+    s, about = trainer.args, summarize_training(trainer, data, timer)
     if not s.eval_only:
         if s.average_last:
-            use_last(trainer, s.average_last)
+            load_checkpoint_average(trainer, s.average_last)
         trainer.save_model()
     if "validation" in data:
-        about["val_loss"] = final_loss(trainer)
+        about["val_loss"] = compute_final_loss(trainer)
     text, encoded = data.get("test", (None, None))
     predictions = translate(trainer, encoded) if encoded is not None else []
     if not trainer.is_world_process_zero():
@@ -388,7 +395,7 @@ def finish(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLog)
         references = [clean(sentence) for sentence in text["target"]]
         for name, lines in (("predictions.txt", predictions), ("references.txt", references)):
             (folder / name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
-        about |= score(s, predictions, references)
+        about |= compute_scores(s, predictions, references)
     files.write_json(folder / "summary.json", files.to_jsonable(about))
     shown = ("bleu", "bleu_signature", "meteor", "val_loss", "tokens", "step_seconds")
     print("\n".join(f"{name}: {about[name]}" for name in shown if name in about))
@@ -396,22 +403,22 @@ def finish(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLog)
 
 def main(arguments: list[str]) -> None:
     s = parse(Settings, arguments, "Train a translation model, with gossip or with All-Reduce.")
-    check(s)
+    check_settings(s)
     logging.basicConfig(format="%(message)s")
-    logging.getLogger("hf_decentral").setLevel(logging.INFO)  # worker 0 tells how the workers average
-    if s.process_index > 0:  # all read the same pairs: one tells of them
+    logging.getLogger("hf_decentral").setLevel(logging.INFO)  # for the start line and the closing report
+    if s.process_index > 0:  # all read the same pairs: only one logs them
         logging.getLogger("hf_decentral.text").setLevel(logging.ERROR)
         datasets.disable_progress_bars()
     if s.prepare_only:
-        *_, data = prepare(s)
+        *_, data = load_model_and_data(s)
         print(f"Prepared {identity.of_pairs({name: text for name, (text, _) in data.items()})}.")
         return
-    trainer, data, timer = begin(s)
+    trainer, data, timer = build_trainer(s)
     if s.eval_only:
         timer.begin(s, trainer.state)
     else:
         trainer.train(resume_from_checkpoint=s.resume_from_checkpoint)
-    finish(trainer, data, timer)
+    save_results(trainer, data, timer)
     trainer.accelerator.wait_for_everyone()
     trainer.accelerator.end_training()  # no worker leaves while another still needs its connections
 

@@ -53,7 +53,7 @@ from hf_decentral.text.pretraining import TextData, load_text
 
 @dataclass
 class Settings(SettingFlags):  # type: ignore[misc]
-    """Every flag may also stand in the --recipe; a flag that is given wins over the recipe."""
+    """The script's flags. Each may also be set in the --recipe; the command line takes precedence."""
 
     recipe: str | None = option("YAML file with defaults for all other flags.")
     dataset: str | None = option("File, folder or Hub id (OWNER/NAME[:CONFIG]); default: a small text.")
@@ -67,13 +67,13 @@ class Settings(SettingFlags):  # type: ignore[misc]
     optim: str | None = option(
         "adamw, adam, sgd, muon, accumadamw, ...; default: adamw; with gossip accumadamw or the algorithm's."
     )
-    n_layer: int = option("Layers.", 4)
-    n_head: int = option("Heads.", 4)
-    n_embd: int = option("Width.", 128)
+    n_layer: int = option("Number of layers.", 4)
+    n_head: int = option("Number of attention heads.", 4)
+    n_embd: int = option("Hidden size.", 128)
     block_size: int = option("Tokens in a context.", 64)
     vocab_size: int | None = option("Rows of the embedding; default: the tokenizer's size.")
     bias: bool = option("Train biases. Without, they are zero and stay zero.", True)
-    dropout: float = option("Dropout everywhere.", 0.0)
+    dropout: float = option("Dropout probability of all layers.", 0.0)
     max_steps: int = option("Optimizer steps.", 200)
     max_seconds: float | None = option("Train this long: --max_steps and --eval_every are scaled to fit.")
     assumed_link: str = option("Count the sent bytes at this rate, as 50mbit, towards --max_seconds.", "none")
@@ -85,7 +85,7 @@ class Settings(SettingFlags):  # type: ignore[misc]
     lr: float = option("Highest learning rate.", 1e-3)
     min_lr: float | None = option("Last learning rate; default: a tenth of --lr.")
     warmup_steps: int = option("Steps in which the rate rises to --lr.", 20)
-    embedding_scale: float | None = option("Rate of the embeddings as a multiple of --lr; try the workers.")
+    embedding_scale: float | None = option("Embeddings' rate as a multiple of --lr; try the worker count.")
     weight_decay: float = option("Decay of matrices; norms and biases have none.", 0.1)
     beta1: float = option("First beta of Adam.", 0.9)
     beta2: float = option("Second beta of Adam.", 0.98)
@@ -93,19 +93,19 @@ class Settings(SettingFlags):  # type: ignore[misc]
     mixed_precision: str | None = option("no, bf16 or fp16; default: as launched.")
     compile: bool = option("Compile the model with torch.compile.", False)
     seed: int = option("Seed of the weights, of dropout and of the order of the data.", 0)
-    output_dir: str = option("Where everything is written.", "runs/pretrain_gpt2")
+    output_dir: str = option("Folder for metrics, checkpoints and the model.", "runs/pretrain_gpt2")
     baseline: str | None = option("Folder of a finished run: the summary says when its loss was reached.")
     log_every: int = option("Steps between lines of metrics.jsonl.", 10)
     eval_every: int = option("Steps between validations of the consensus; 0: only at the end.", 100)
     eval_contexts: int = option("Validation contexts, over all workers; 0: all there are.", 512)
     save_every: int = option("Steps between checkpoints; 0: only after SIGTERM or Ctrl-C.", 0)
-    resume: bool = option("Go on from the last complete checkpoint in --output_dir.", False)
+    resume: bool = option("Resume from the last complete checkpoint in --output_dir.", False)
     auto_resume: bool = option("Resume if there is a checkpoint, else start; for jobs that restart.", False)
-    report_to: str = option("Accelerate trackers, by commas: tensorboard, wandb; or none.", "none")
+    report_to: str = option("Comma-separated Accelerate trackers: tensorboard, wandb; or none.", "none")
 
 
 def build_model(s: Settings, tokenizer: Any) -> GPT2LMHeadModel:
-    """GPT-2 of transformers, with the weights that the seed gives."""
+    """Return a GPT-2 of transformers with randomly initialized weights."""
     vocabulary = len(tokenizer) if s.vocab_size is None else s.vocab_size
     if vocabulary < len(tokenizer):
         raise out_of_range("--vocab_size", vocabulary, f"{len(tokenizer)} (tokenizer) or more", "raise it")
@@ -126,13 +126,13 @@ def build_model(s: Settings, tokenizer: Any) -> GPT2LMHeadModel:
 SIZES = ("n_layer", "n_head", "n_embd", "block_size")
 TEXT = ("dataset", "text_column", "tokenizer", "streaming", "validation_fraction")
 COUNTS = (*SIZES, "max_steps", "batch_size", "gradient_accumulation_steps", "log_every")  # 1 or more
-FIXED = (*SIZES, *TEXT, "vocab_size", "bias", "optim", "seed")  # when a run goes on from a checkpoint
+FIXED = (*SIZES, *TEXT, "vocab_size", "bias", "optim", "seed")  # may not change on resume
 SCHEDULE = ("lr", "min_lr", "warmup_steps", "clip", "eval_every", "average_every")
 SAME = (*SCHEDULE, "seed", "batch_size", "gradient_accumulation_steps", "global_batch_size")  # on all hosts
 
 
-def check(s: Settings) -> None:
-    """Refuse bad settings before the data is downloaded and tokenized."""
+def check_settings(s: Settings) -> None:
+    """Reject invalid settings before the data is downloaded and tokenized."""
     at_least(s, 1, (*COUNTS, "global_batch_size"))
     at_least(s, 0, ("warmup_steps", "eval_every", "eval_contexts", "save_every", "average_every"))
     at_least(s, 0, ("lr", "min_lr", "weight_decay", "seed"))
@@ -182,7 +182,7 @@ def load_data(s: Settings) -> TextData:
 
 @dataclass
 class Run:
-    """What a training run is made of, and where it stands."""
+    """The objects of a training run, and its current step."""
 
     settings: Settings
     accelerator: Accelerator
@@ -203,12 +203,12 @@ class Run:
 
     @property
     def same(self) -> dict[str, Any]:
-        """What all hosts of a lighthouse must share."""
+        """The settings and data that all hosts of a lighthouse run must share."""
         flags = {f"--{name}": getattr(self.settings, name) for name in SAME}
         return flags | {f"the {name}": self.identity[name] for name in ("tokenizer", "data")}
 
     def state_dict(self) -> dict[str, Any]:
-        """What each worker saves besides its replica, its optimizer and its scheduler."""
+        """Return the step, data position and timings, which each worker saves in a checkpoint."""
         steps = {"step": self.step, "other_steps": self.other_steps, "length": self.length.state_dict()}
         return {**steps, "batches": self.batches.state_dict(), **self.meter.totals()}
 
@@ -220,7 +220,7 @@ class Run:
         self.batches.load_state_dict(state["batches"])
 
 
-def connect(s: Settings) -> DecentralizedPlugin:
+def create_plugin(s: Settings) -> DecentralizedPlugin:
     """Join the other processes; return the plugin, attached to its Accelerator."""
     plugin = DecentralizedPlugin(**read_flags(s))  # (*)
     if plugin.settings.lighthouse:  # each host keeps its own log and checkpoints, and may be restarted
@@ -245,10 +245,10 @@ def connect(s: Settings) -> DecentralizedPlugin:
     return plugin.attach(accelerator)
 
 
-def begin(s: Settings) -> Run:
-    """Make everything, in the order that Accelerate needs."""
+def build_run(s: Settings) -> Run:
+    """Create the data, model, optimizer and scheduler, in the order that Accelerate needs."""
     length = RunLength(s.max_steps, s.eval_every, s.max_seconds, s.assumed_link)
-    plugin = connect(s)
+    plugin = create_plugin(s)
     accelerator = plugin.accelerator
     readers = plugin.processes * (plugin.settings.slots or 1)
     reader = plugin.processes * (plugin.settings.slot or 0) + accelerator.process_index
@@ -310,11 +310,15 @@ def train(run: Run) -> dict[str, Any]:
     line = run.folder.begin_log(run.step)
     if accelerator.is_main_process and run.step < length.total:
         mark_unfinished(run.folder.output)
-    # In a file a bar would be one long line: it gets a short one now and then.
-    line_look = {"bar_format": "{n_fmt} of {total_fmt} steps, {remaining} left{postfix}\n", "mininterval": 20}
-    look = {} if sys.stderr.isatty() else line_look | {"maxinterval": 60}
+    # In a log file a bar would be one long line, so print a short line now and then.
+    log_style = {"bar_format": "{n_fmt} of {total_fmt} steps, {remaining} left{postfix}\n", "mininterval": 20}
+    bar_style = {} if sys.stderr.isatty() else log_style | {"maxinterval": 60}
     bar = tqdm(
-        total=length.total, initial=run.step, disable=not accelerator.is_main_process, unit="step", **look
+        total=length.total,
+        initial=run.step,
+        disable=not accelerator.is_main_process,
+        unit="step",
+        **bar_style,
     )
     losses: list[torch.Tensor] = []
     run.meter.start(run.step)
@@ -325,21 +329,21 @@ def train(run: Run) -> dict[str, Any]:
             run.plugin.average_parameters()
             run.meter.count_mean(run.model)
         run.step = step
-        run.other_steps += live_hosts(run) - 1
+        run.other_steps += count_live_hosts(run) - 1
         length.update(step, run.meter, run.plugin.handler.gather)
         bar.total = length.total
         bar.update(step - bar.n)
         evaluated = length.validates(step)
         logged, saved = evaluated or step % s.log_every == 0, s.save_every > 0 and step % s.save_every == 0
-        paused, goes_on = evaluated or saved, step < length.total
-        if paused and goes_on and run.plugin.gossips:  # the mean of all workers may take too long
-            run.plugin.exit_if_preempted(partial(save_last, run, bar, losses if logged else []))
+        paused, continues = evaluated or saved, step < length.total
+        if paused and continues and run.plugin.gossips:  # the mean of all workers may take too long
+            run.plugin.exit_if_preempted(partial(save_before_exit, run, bar, losses if logged else []))
         if paused:
             run.meter.stop(step)
         elif logged:
             run.meter.lap(step)
         if logged:
-            line = measure(run, torch.stack(losses).mean(), evaluated)
+            line = collect_metrics(run, torch.stack(losses).mean(), evaluated)
             run.folder.log(line)
             bar.set_postfix({name: line[name] for name in line if name.endswith("loss")}, refresh=False)
             losses.clear()
@@ -347,31 +351,31 @@ def train(run: Run) -> dict[str, Any]:
             run.folder.save(step)
         if paused:
             run.meter.start(step)
-        if goes_on:
-            run.plugin.exit_if_preempted(partial(save_last, run, bar, [], saved))
+        if continues:
+            run.plugin.exit_if_preempted(partial(save_before_exit, run, bar, [], saved))
     bar.close()
     accelerator.wait_for_everyone()
     return line
 
 
-def live_hosts(run: Run) -> int:
-    """Return how many launches train together: one, unless there is a lighthouse."""
+def count_live_hosts(run: Run) -> int:
+    """Return the number of separately launched hosts that are training: 1 without a lighthouse."""
     return len(run.plugin.elastic.slots) if run.plugin.elastic else 1
 
 
-def save_last(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saved: bool = False) -> Path:
-    """Log these losses and save after a signal, unless this step was saved; return the checkpoint."""
+def save_before_exit(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saved: bool = False) -> Path:
+    """Log ``losses`` and save a checkpoint after a signal, unless this step has one; return its path."""
     bar.close()
     if saved:
         return run.folder.checkpoints()[-1]
     run.meter.stop(run.step)
     if losses:
-        run.folder.log(measure(run, torch.stack(losses).mean(), evaluated=False))
+        run.folder.log(collect_metrics(run, torch.stack(losses).mean(), evaluated=False))
     return run.folder.save(run.step)
 
 
-def measure(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
-    """A line of metrics.jsonl; every worker takes part, since some of it is a sum over workers."""
+def collect_metrics(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
+    """Return a line of metrics.jsonl. Every worker must call it, since it averages over workers."""
     s, plugin = run.settings, run.plugin
     step_tokens = run.mean_batch * s.gradient_accumulation_steps * plugin.processes * s.block_size
     line = {
@@ -381,7 +385,7 @@ def measure(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
         "train_loss_worker": loss.item(),
         "train_loss": statistics.fmean(plugin.handler.gather(loss.item())),
         "learning_rate": run.scheduler.get_last_lr()[0],
-        "tokens_per_second": float(step_tokens * live_hosts(run)) * run.meter.steps_per_second,
+        "tokens_per_second": float(step_tokens * count_live_hosts(run)) * run.meter.steps_per_second,
         "consensus_distance": estimate_distance(plugin),
     }
     if s.max_seconds:
@@ -393,7 +397,7 @@ def measure(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
 
 
 def evaluate(run: Run) -> float:
-    """Mean loss over the validation contexts of all workers, each context weighed alike."""
+    """Return the mean loss over the validation contexts of all workers."""
     accelerator = run.accelerator
     model = accelerator.unwrap_model(run.model)
     model.eval()
@@ -412,11 +416,11 @@ def evaluate(run: Run) -> float:
     return float(sum(sums) / sum(contexts))
 
 
-def finish(run: Run, line: dict[str, Any]) -> None:
-    """Save the consensus as a model of transformers, and write summary.json."""
+def save_results(run: Run, line: dict[str, Any]) -> None:
+    """Save the consensus in transformers' format, and write summary.json."""
     accelerator, folder = run.accelerator, run.folder.output / "model"
     weights = accelerator.get_state_dict(run.model)  # the consensus; every worker takes part
-    run.plugin.report.finish()  # before the result, which is the last word
+    run.plugin.report.finish()  # so that the result is printed last
     if accelerator.is_main_process:
         accelerator.unwrap_model(run.model).save_pretrained(folder, state_dict=weights)
         run.tokenizer.save_pretrained(folder)
@@ -425,22 +429,22 @@ def finish(run: Run, line: dict[str, Any]) -> None:
         about = line | {
             "task": "gpt2", "identity": run.identity,
             "topology": run.plugin.topology, "averaging": run.plugin.averaging,
-            "optim": run.settings.optim, "workers": run.plugin.workers * live_hosts(run),
+            "optim": run.settings.optim, "workers": run.plugin.workers * count_live_hosts(run),
             "steps": run.step, "step_seconds": run.meter.step_seconds or line.get("seconds", 0) / run.step,
             "parameters": sum(parameter.numel() for parameter in run.model.parameters()),
             "settings": asdict(run.settings), "hyperparameters": hyperparameters(run.optimizer),
         }  # fmt: skip
         if "val_loss" in line:  # else it was resumed beyond --max_steps
             run.folder.write("summary.json", about)
-            conclude(run)
+            print_result(run)
     if run.plugin.elastic and run.plugin.publishes:
         own = run.folder.output
         shutil.copytree(own, own.parent, ignore=shutil.ignore_patterns("checkpoints"), dirs_exist_ok=True)
     accelerator.end_training()
 
 
-def conclude(run: Run) -> None:
-    """Say how it went, and put into summary.json when the baseline's loss was reached."""
+def print_result(run: Run) -> None:
+    """Print the result, and add the time to the baseline's loss to summary.json."""
     folders = [Path(run.settings.baseline or run.folder.output), run.folder.output]
     runs = [read_run(folder, str(folder)) for folder in folders]
     compare(runs)
@@ -457,18 +461,18 @@ def main(arguments: list[str]) -> None:
     logging.basicConfig(format="%(message)s")  # for the start line and the closing report
     logging.getLogger("hf_decentral").setLevel(logging.INFO)
     settings = parse(Settings, arguments, "Pretrain GPT-2, with gossip or with All-Reduce.")
-    check(settings)
+    check_settings(settings)
     if settings.prepare_only:
         print(f"Prepared {identity.of_text(load_data(settings))}.")
         return
-    run = begin(settings)
+    run = build_run(settings)
     run.accelerator.register_for_checkpointing(run)
-    set_seed(settings.seed, device_specific=True)  # the weights began alike, dropout differs between workers
+    set_seed(settings.seed, device_specific=True)  # equal initial weights, but different dropout
     if settings.resume:
         run.folder.load(run.optimizer)
     while True:
         try:
-            return finish(run, train(run))
+            return save_results(run, train(run))
         except LeftBehind as error:
             logging.warning("%s Joining again.", str(error).splitlines()[0])
 

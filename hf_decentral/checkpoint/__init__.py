@@ -1,1 +1,1 @@
-"""Checkpoints of all workers: complete or absent, with or without a shared disk, for every handler."""
+"""Save and load the checkpoints of all workers atomically, with or without a shared disk."""

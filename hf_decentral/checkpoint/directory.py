@@ -8,17 +8,26 @@ output_dir/slot-K/...                   with a lighthouse: the same layouts, onc
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.folder import REPLICAS, is_complete, read_manifest
+from hf_decentral.checkpoint.disks import Gather, find_writers
+from hf_decentral.checkpoint.folder import (
+    REPLICAS,
+    Saving,
+    describe_load_failure,
+    is_complete,
+    read_manifest,
+    run_on_all_ranks,
+)
 
 TRAINER_PREFIX = "checkpoint-"
 ACCELERATE_PREFIX = "checkpoints/checkpoint_"
 RUN_FOLDER_PREFIX = "checkpoints/step_"
 _SLOT_PREFIX = "slot-"
+_SET_ASIDE = re.compile(r"\.(.+)\.(former|old)")  # how Saving names a checkpoint while it replaces it
 
 
 class CheckpointDir:
@@ -55,9 +64,39 @@ class CheckpointDir:
         return {number: path for number, path in self.list_all().items() if is_complete(path)}
 
     def find_latest(self, *others: CheckpointDir) -> Path | None:
-        """Return the latest complete checkpoint here or in ``others``; this directory wins a tie."""
+        """Return the latest complete checkpoint here or in ``others``; this directory wins a tie.
+
+        One that :meth:`recover` would restore here counts too.
+        """
         found = {n: path for each in (*others, self) for n, path in each.list_complete().items()}
+        found |= {self.parse_number(path) or 0: path for path, _ in self._list_set_aside()}
         return found[max(found)] if found else None
+
+    def _list_set_aside(self) -> list[tuple[Path, bool]]:
+        """Return each checkpoint whose replacement was killed, and whether that was written in place."""
+        matches = filter(None, (_SET_ASIDE.fullmatch(path.name) for path in self.folder.glob(".*")))
+        found = [(self.folder / match[1], match[2] == "former") for match in matches]
+        return sorted(entry for entry in found if self.parse_number(entry[0]) is not None)
+
+    def recover(self, rank: int, gather: Gather, only: str | None = None) -> None:
+        """Restore the checkpoints that a killed save had moved aside to replace them. Collective.
+
+        A replacement is kept only if it was committed on every disk. ``only`` selects one by its name.
+        """
+        own = [
+            (path.name, in_place) for path, in_place in self._list_set_aside() if only in (None, path.name)
+        ]
+        for name, in_place in sorted(set().union(*gather(own))):
+            target = self.folder / name
+            exists = target.exists() or (name, in_place) in own
+            tokens = set().union(*gather([read_manifest(target).get("token")] if exists else []))
+            # One rank per disk: a second one could delete what the first has just restored.
+            is_writer = rank in find_writers(self.folder, rank, gather)
+            saving = Saving(target, rank, gather, in_place)
+            for action in (
+                (saving.discard_replacement, saving.recover) if len(tokens) > 1 else (saving.recover,)
+            ):
+                run_on_all_ranks(gather, action if is_writer else lambda: None, describe_load_failure(target))
 
     def find_latest_on_all_ranks(
         self, gather: Gather, is_usable: Callable[[Path], bool] = is_complete

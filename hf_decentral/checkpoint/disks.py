@@ -41,7 +41,7 @@ def find_writers(folder: Path, rank: int, gather: Gather, name: str = "") -> lis
 
 @cache
 def announce_disks(folder: str, disks: int, on_each_host: bool = False) -> None:
-    """Say once where checkpoints and the final model go, if there are several disks."""
+    """Log once where checkpoints and the final model are saved, if there are several disks."""
     if disks > 1:
         where = "on every host" if on_each_host else f"by worker 0, on {socket.gethostname()}"
         logger.warning(
@@ -52,8 +52,8 @@ def announce_disks(folder: str, disks: int, on_each_host: bool = False) -> None:
 
 
 @contextmanager
-def staged(folder: Path) -> Iterator[Path]:
-    """Yield a private folder whose files then replace those in ``folder``, each atomically."""
+def stage_files(folder: Path) -> Iterator[Path]:
+    """Yield a temporary folder; on exit, move each of its files atomically into ``folder``."""
     folder.mkdir(parents=True, exist_ok=True)
     private = Path(tempfile.mkdtemp(prefix=".saving-", dir=folder))
     try:

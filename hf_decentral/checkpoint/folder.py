@@ -1,8 +1,17 @@
-"""A checkpoint as a folder that all workers write together, complete on every host or on none.
+"""The commit protocol: all ranks write one checkpoint, which ends up complete on every host or on none.
 
-The manifest ``decentral.json`` is written last; a folder without it is not complete. A former checkpoint of
-the same name stays until every worker has agreed that the new one is complete, so that a full disk or a
-killed process costs the new one only.
+The lowest rank on each disk is its *writer*. Only small messages are gathered; no tensor is sent.
+
+    phase             writer                                    every rank           then gathered
+    open              -                                         look for markers     a token; who writes
+                      create an empty folder with the token     -                    errors
+    run_on_all_ranks  write the shared files                    write its own files  errors
+    commit            write the manifest, fsync, rename         -                    errors
+                      delete the previous checkpoint            -                    a barrier
+
+The manifest ``decentral.json`` is written last, and marks a folder as complete. If any rank reports an error,
+all raise, and the writers restore the previous checkpoint of that name. So a full disk or a killed process
+loses only the new one.
 """
 
 from __future__ import annotations
@@ -26,207 +35,219 @@ MANIFEST = "decentral.json"
 JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enable_jit_checkpoint
 WORKER = "decentral_worker_{}.pt"
 REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
+NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
 _WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
-class Unfit(Exception):
-    """Why one worker cannot load a folder; the CheckpointError that all workers raise repeats it."""
+class UnusableCheckpoint(Exception):
+    """One rank cannot load a checkpoint. Its text becomes part of the CheckpointError on all ranks."""
 
 
-def other_run(what: str, saved: str, expected: str) -> Unfit:
-    """The checkpoint is one of another run."""
-    return Unfit(f"it comes from another run: {what} was {saved}, here it is {expected}")
+def make_mismatch_error(what: str, saved: str, expected: str) -> UnusableCheckpoint:
+    """Return the error for a checkpoint that comes from a different run."""
+    return UnusableCheckpoint(f"it comes from another run: {what} was {saved}, here it is {expected}")
 
 
-def run_on_all_ranks(gather: Gather, action: Callable[[], T], refusal: tuple[str, str, str]) -> T:
-    """The result of ``action``, called on every worker; where it fails on one, none goes on. Collective.
+def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple[str, str, str]) -> T:
+    """Call ``action`` on every rank and return its result; if it fails on any, raise on all. Collective.
+
+    Args:
+        error_parts: what happened, what was expected and what to do. Each rank's problem is added to them.
 
     Raises:
-        CheckpointError: on every worker; ``refusal`` is what happened, what was expected and what to do, to
-            which the problem of each worker is added.
+        CheckpointError: on every rank.
     """
     problem, cause, result = None, None, None
     try:
         result = action()
-    except Exception as error:  # whatever it is, the others must hear of it instead of waiting for ever
+    except Exception as error:  # report any failure, or the other ranks would wait forever
         text = " ".join(str(error).split())
-        problem = text if isinstance(error, Unfit) else f"{type(error).__name__}: {text}".removesuffix(": ")
+        problem = (
+            text
+            if isinstance(error, UnusableCheckpoint)
+            else f"{type(error).__name__}: {text}".removesuffix(": ")
+        )
         cause = error
     problems = {worker: text for worker, text in enumerate(gather(problem)) if text is not None}
     if problems:
-        happened, expected, advice = refusal
+        happened, expected, advice = error_parts
         raise CheckpointError(f"{happened} ({format_by_worker(problems)})", expected, advice) from cause
     return result  # type: ignore[return-value]
 
 
-def not_loaded(folder: Path) -> tuple[str, str, str]:
-    """The refusal of a checkpoint that a worker cannot read."""
+def describe_load_failure(folder: Path) -> tuple[str, str, str]:
+    """Return the three parts of the error for a checkpoint that a rank cannot read."""
     return (
         f"the checkpoint {folder} cannot be loaded",
-        "a complete folder, as this run's save_state() or Trainer writes it; nothing was loaded, on any "
+        "expected a complete folder from this run's save_state() or Trainer; nothing was loaded, on any "
         "worker, and nothing in the folder was changed",
         "name another checkpoint, or copy the missing files from where it was written",
     )
 
 
 class Saving:
-    """One checkpoint that all workers write: :meth:`open`, :meth:`together` for each part, :meth:`commit`.
+    """One save of a checkpoint: call :meth:`open`, :meth:`run_on_all_ranks` for each part, :meth:`commit`.
 
-    Hosts that do not share the disk each get a folder of their own; the first worker of each is its keeper.
-    Where one worker fails, all raise a CheckpointError that names it, and the former checkpoint is put back.
+    If one rank fails, all raise a CheckpointError that names it, and the previous checkpoint is restored.
 
     Args:
-        in_place: write at the target itself, with the former checkpoint put aside, for writers that know only
-            that name. Otherwise the parts go to ``path``, which is renamed in the end.
+        in_place: write directly to ``target`` and move the previous checkpoint aside, for code that knows
+            only that path. Otherwise the files go to a hidden folder, which the commit renames.
 
     Attributes:
-        path: where the parts are written.
-        keeper: whether this worker looks after the folder of its disk.
-        disks: how many there are, once it is open.
+        path: the folder to write to.
+        is_writer: whether this rank creates and commits the folder on its disk.
+        disks: the number of separate disks, known after :meth:`open`.
     """
 
     def __init__(self, target: Path, worker: int, gather: Gather, in_place: bool = False) -> None:
         self.target = target
         self._new = target.with_name(f".{target.name}.new")
-        self._former = target.with_name(f".{target.name}.{'former' if in_place else 'old'}")
+        self._previous = target.with_name(f".{target.name}.{'former' if in_place else 'old'}")
         self.path = target if in_place else self._new
-        self.keeper, self.disks = worker == 0, 1
+        self.is_writer, self.disks = worker == 0, 1
         self._worker, self._gather, self._in_place = worker, gather, in_place
         self._token = ""
-        # What this save has done on its disk: put the former one aside, written at the target, completed it.
+        # For the rollback: the previous checkpoint was moved aside; the target is ours; it is complete.
         self._moved = self._placed = self._complete = False
 
     def open(self) -> None:
-        """Make an empty folder on every disk. Collective."""
+        """Choose a writer for each disk, and create an empty folder there. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
         writers = find_writers(self.target.parent, self._worker, self._gather, self.target.name)
-        self.keeper, self.disks = self._worker in writers, len(writers)
-        self.together(lambda: self._make() if self.keeper else None)
+        self.is_writer, self.disks = self._worker in writers, len(writers)
+        self.run_on_all_ranks(lambda: self._create_folder() if self.is_writer else None)
 
-    def _make(self) -> None:
+    def _create_folder(self) -> None:
+        """Create the empty folder. A token file marks it as unfinished until the commit."""
         if self.target.exists() and not self.target.is_dir():
             raise OSError(f"{self.target} is a file, not a folder")
         self.recover()
         if self._in_place and (self.target / MANIFEST).is_file():
-            self._put_aside()
+            self._move_previous_aside()
         for path in {self._new, self.path}:
             shutil.rmtree(path, ignore_errors=True)
         self.path.mkdir(parents=True)
         self._placed = self._in_place
         (self.path / self._token).touch()
 
-    def _put_aside(self) -> None:
-        self.target.rename(self._former)
+    def _move_previous_aside(self) -> None:
+        self.target.rename(self._previous)
         self._moved = True
 
     def recover(self) -> None:
-        """After a kill: put the former checkpoint back, or finish where the new one is complete.
+        """Clean up after a killed save: restore the previous checkpoint, or delete it if it was replaced.
 
-        Hosts that share the disk may do so at the same time; each then finds a part of it done.
+        Hosts that share the disk may do this concurrently, so each step tolerates being done already.
         """
-        if self._former.exists():
-            # A folder that was written aside is complete in its place, though it may have no manifest.
+        if self._previous.exists():
+            # A renamed folder is complete once it exists; one written in place needs its manifest.
             if not (self.target / MANIFEST if self._in_place else self.target).exists():
                 if self._in_place:
                     shutil.rmtree(self.target, ignore_errors=True)
                 with suppress(FileNotFoundError):
-                    self._former.rename(self.target)
-            self._drop_former()
+                    self._previous.rename(self.target)
+            self._delete_previous()
 
-    def together(self, action: Callable[[], Any]) -> None:
-        """Do something on every worker. Collective."""
-        refusal = (
+    def discard_replacement(self) -> None:
+        """Delete the target if the previous checkpoint still exists, so that :meth:`recover` restores it."""
+        if self._previous.exists():
+            (self.target / MANIFEST).unlink(missing_ok=True)
+            shutil.rmtree(self.target, ignore_errors=True)
+
+    def run_on_all_ranks(self, action: Callable[[], Any]) -> None:
+        """Call ``action`` on every rank; if it fails on any, roll the save back and raise. Collective."""
+        error_parts = (
             f"the checkpoint {self.target} was not written",
-            "every worker writes its replica; a checkpoint of the same name from before is left as it was",
+            "every worker writes its replica; an earlier checkpoint of that name is unchanged",
             "make room on the disk or name another folder, and save again",
         )
         try:
-            run_on_all_ranks(self._gather, action, refusal)
+            run_on_all_ranks(self._gather, action, error_parts)
         except DecentralizedError as error:
-            # Where a worker was lost, the others may have taken this one for complete.
-            if self.keeper and (isinstance(error, CheckpointError) or not self._complete):
+            # If a peer was lost after our commit, other hosts may have kept theirs: keep ours too.
+            if self.is_writer and (isinstance(error, CheckpointError) or not self._complete):
                 with suppress(OSError):  # the next save to this name recovers
                     if self._placed:
                         self.target.rename(self._new)
                     if self._moved:
-                        self._former.rename(self.target)
+                        self._previous.rename(self.target)
                     shutil.rmtree(self._new, ignore_errors=True)
             raise
 
-    def commit(self, about: dict[str, Any]) -> None:
-        """Write the manifest, put the folder in its place, and delete the former one. Collective.
+    def commit(self, metadata: dict[str, Any]) -> None:
+        """Write the manifest, move the folder into place, and delete the previous one. Collective.
 
-        ``about`` is what the manifest says besides the files and the token of this save.
+        ``metadata`` is stored in the manifest, along with the list of files and the token of this save.
         """
-        self.together(lambda: self._commit(about) if self.keeper else None)
+        self.run_on_all_ranks(lambda: self._commit(metadata) if self.is_writer else None)
         try:
-            if self.keeper:
-                self._drop_former()
+            if self.is_writer:
+                self._delete_previous()
         except OSError as error:
-            logger.warning(
-                "%s is complete, but the one before stays in %s: %s", self.target, self._former, error
-            )
+            logger.warning("%s is complete, but %s was not deleted: %s", self.target, self._previous, error)
         self._gather(None)
 
-    def _commit(self, about: dict[str, Any]) -> None:
+    def _commit(self, metadata: dict[str, Any]) -> None:
+        """Write the manifest, flush all files to the disk, and rename the folder to its target."""
         (self.path / self._token).unlink(missing_ok=True)
         files = {p.relative_to(self.path).as_posix(): p for p in sorted(self.path.rglob("*")) if p.is_file()}
-        known = about.get(REPLICAS, {})
+        known = metadata.get(REPLICAS, {})
         content = {
-            **about,
+            **metadata,
             "token": self._token,
             "files": {name: path.stat().st_size for name, path in files.items()},
-            "crc32": {name: known.get(name) or checksum(path) for name, path in files.items()},
+            "crc32": {name: known.get(name) or compute_checksum(path) for name, path in files.items()},
         }
         manifest = self.path / f".{MANIFEST}"
         manifest.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
         for path in (*files.values(), manifest):
-            _to_disk(path)
+            _sync_to_disk(path)
         manifest.rename(self.path / MANIFEST)
         if not self._in_place:
             if self.target.exists():
-                self._put_aside()
+                self._move_previous_aside()
             self.path.rename(self.target)
             self._placed = True
         self._complete = True
-        _to_disk(self.target.parent)
+        _sync_to_disk(self.target.parent)
 
-    def _drop_former(self) -> None:
-        """Carry over what others had put into the former folder, then delete that."""
-        if not self._former.exists():
+    def _delete_previous(self) -> None:
+        """Delete the previous checkpoint, but move files that the user added to it into the new one."""
+        if not self._previous.exists():
             return
-        ours = {MANIFEST, *read_manifest(self._former).get("files", {})}
+        ours = {MANIFEST, *read_manifest(self._previous).get("files", {})}
         paths: list[Path] = []
         with suppress(FileNotFoundError):  # another host may be doing the same
-            paths = sorted(path for path in self._former.rglob("*") if path.is_file())
+            paths = sorted(path for path in self._previous.rglob("*") if path.is_file())
         if lacks_mean(self.target):  # older weights would pass for those of this step
             ours |= {path.name for path in paths if _WEIGHTS.fullmatch(path.name)}
         for path in paths:
-            name = path.relative_to(self._former)
+            name = path.relative_to(self._previous)
             there = self.target / name
             if name.as_posix() not in ours and not there.exists():
                 there.parent.mkdir(parents=True, exist_ok=True)
                 with suppress(FileNotFoundError):
                     path.rename(there)
-        while self._former.exists():
+        while self._previous.exists():
             with suppress(FileNotFoundError):
-                shutil.rmtree(self._former)
+                shutil.rmtree(self._previous)
 
 
-def _to_disk(path: Path) -> None:
-    """See that a power cut after the rename cannot leave an empty file behind."""
+def _sync_to_disk(path: Path) -> None:
+    """Flush a file or folder to the disk, so that a power cut after the rename leaves no empty file."""
     handle = os.open(path, os.O_RDONLY)
     try:
-        with suppress(OSError):  # some network disks cannot
+        with suppress(OSError):  # some network file systems do not support it
             os.fsync(handle)
     finally:
         os.close(handle)
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:
-    """The manifest of a folder; empty where none can be read."""
+    """Return the manifest of a checkpoint, or an empty dict if it is missing or unreadable."""
     try:
         content = json.loads((folder / MANIFEST).read_text(encoding="utf-8"))
     except (OSError, ValueError):
@@ -239,36 +260,36 @@ def lacks_mean(folder: Path) -> bool:
     return REPLICAS in read_manifest(folder)
 
 
-def checksum(path: Path) -> int:
-    """CRC-32 of a file, read piece by piece."""
+def compute_checksum(path: Path) -> int:
+    """Return the CRC-32 of a file, reading it in chunks."""
     value = 0
     with path.open("rb") as file:
-        while piece := file.read(1 << 20):
-            value = zlib.crc32(piece, value)
+        while chunk := file.read(1 << 20):
+            value = zlib.crc32(chunk, value)
     return value
 
 
-def check(folder: Path, own: Collection[str], first: bool) -> None:
-    """See that a folder has all that this worker needs: its ``own`` files, and the common ones.
+def verify_files(folder: Path, own: Collection[str], first: bool) -> None:
+    """Check the size and CRC-32 of the files that this rank needs: its ``own`` and the shared ones.
 
-    The ``first`` worker of each host looks at every byte of the common files, the others at their sizes.
+    Only the ``first`` rank of each host reads the shared files; the others check their sizes.
 
     Raises:
-        Unfit: a file is missing, or not as it was written.
+        UnusableCheckpoint: a file is missing or damaged.
     """
     manifest = read_manifest(folder)
     if not manifest:
-        raise Unfit(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
-    sums = manifest.get("crc32", {})  # folders from before there were any have none
+        raise UnusableCheckpoint(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
+    sums = manifest.get("crc32", {})  # older checkpoints have no checksums
     for name, size in manifest.get("files", {}).items():
         path, common = folder / name, not name.startswith("decentral_")
         if not path.is_file():
             if common or name in own:
-                raise Unfit(f"{name} is missing")
+                raise UnusableCheckpoint(f"{name} is missing")
         elif path.stat().st_size != size:
-            raise Unfit(f"{name} has {path.stat().st_size} bytes, not {size}")
-        elif name in sums and (name in own or (common and first)) and checksum(path) != sums[name]:
-            raise Unfit(f"{name} is damaged: its bytes are not those that were written")
+            raise UnusableCheckpoint(f"{name} has {path.stat().st_size} bytes, not {size}")
+        elif name in sums and (name in own or (common and first)) and compute_checksum(path) != sums[name]:
+            raise UnusableCheckpoint(f"{name} is damaged: its checksum differs from the manifest's")
 
 
 def has_manifest(folder: Path) -> bool:
@@ -276,8 +297,15 @@ def has_manifest(folder: Path) -> bool:
     return (folder / MANIFEST).is_file()
 
 
+def remove_stale_manifest(folder: Path) -> None:
+    """Delete the manifest and worker files of a checkpoint that the stock Trainer has overwritten."""
+    if has_manifest(folder):
+        for path in (*folder.glob("decentral_*.pt"), folder / NO_MODEL_NOTE, folder / MANIFEST):
+            path.unlink(missing_ok=True)
+
+
 def was_interrupted(folder: Path) -> bool:
-    """Return whether a folder still holds the token with which :class:`Saving` opened it."""
+    """Return whether a save was opened but never committed, which leaves its token file behind."""
     return any(folder.glob("[0-9a-f]" * 32))
 
 
@@ -287,7 +315,7 @@ def needs_manifest(folder: Path) -> bool:
 
 
 def is_complete(folder: Path) -> bool:
-    """Return whether the save of a checkpoint, ours or the stock Trainer's, ran to its end."""
+    """Return whether a checkpoint, ours or the stock Trainer's, was saved completely."""
     if needs_manifest(folder):
         return has_manifest(folder)
     try:  # the stock Trainer writes its state last, and not atomically

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 
 from hf_decentral.checkpoint.signals import DeferredSignals, protect_loader_workers
-from hf_decentral.engine import stopping
+from hf_decentral.engine import last_round, stopping
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
 from hf_decentral.transport.lost import describe_cause
@@ -39,21 +39,21 @@ class Preempted(SystemExit):
 
 
 class Interrupted(Preempted, KeyboardInterrupt):
-    """The signal was Ctrl-C; ``except KeyboardInterrupt`` catches this too."""
+    """Training was saved and stopped by Ctrl-C; ``except KeyboardInterrupt`` catches this too."""
 
 
-def _patience_seconds() -> float:
+def _get_exchange_timeout() -> float:
     """Return how long after a signal steps still wait for their exchanges: a third of the grace period."""
     given = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "")
     return (int(given) if given.isdecimal() else 30) / 3
 
 
-def _gather(value: Any) -> list[Any]:
+def _gather_from_ranks(value: Any) -> list[Any]:
     return messages.gather(value) if dist.is_initialized() else [value]
 
 
 class Preemption:
-    """Watches for signals until it is closed. Creating it is collective.
+    """Watches for stop signals, and agrees with all ranks on the last step. Creating it is collective.
 
     Args:
         override: signals to handle even if the script has a handler for them.
@@ -65,7 +65,7 @@ class Preemption:
     def __init__(self, override: Collection[int] = ()) -> None:
         if Preemption._latest is not None:  # an earlier loop without end_training() still holds the handlers
             Preemption._latest.close()
-        tokens = _gather(uuid.uuid4().hex)  # the store may outlive a restart of the workers
+        tokens = _gather_from_ranks(uuid.uuid4().hex)  # the store may outlive a restart of the workers
         self._key, self._size = f"hf_decentral/stop/{tokens[0]}", len(tokens)
         self._rank = dist.get_rank() if self._size > 1 else 0
         self._lock, self._wake, self._decided = threading.Lock(), threading.Event(), threading.Event()
@@ -80,14 +80,16 @@ class Preemption:
         self.signals.received, Preemption._postponed = self.signals.received or Preemption._postponed, 0
         if self._size > 1:
             store = dist.distributed_c10d._get_default_store()
-            self._thread = threading.Thread(target=self._run, args=(store,), name="preemption", daemon=True)
+            self._thread = threading.Thread(
+                target=self._run_thread, args=(store,), name="preemption", daemon=True
+            )
             self._thread.start()
         Preemption._latest = self
         stopping.set_signal_probe(lambda: self._answered or bool(self.signals.received))
         atexit.register(self.close)
 
     def should_stop(self) -> bool:
-        """Return True at the same call on all processes, each of which calls it once after every step.
+        """Return whether to stop now. Call it once after every step; all ranks get True at the same call.
 
         Raises:
             PeerLost: there was a signal, and a process did not answer.
@@ -113,18 +115,16 @@ class Preemption:
 
     def save_and_exit(self, save: Callable[[], object]) -> NoReturn:
         """Call ``save``, which may return its folder, and raise :class:`Preempted`. Collective."""
-        from hf_decentral.engine import last_round  # All-Reduce does not otherwise load the gossip step
-
         rank, number = self._cause or (self._rank, signal.SIGTERM)
         self._ending.set()
         try:
-            last_round.settle_rounds(_gather)
+            last_round.settle_rounds(_gather_from_ranks)
             with stopping.final_save():
                 folder = save()
             if self._rank == 0:
                 name, where = signal.Signals(number).name, folder or "the checkpoint"
                 logger.warning("Stopped by %s on worker %d. Resume from %s.", name, rank, where)
-            _gather(None)  # a launcher ends the other processes as soon as one exits
+            _gather_from_ranks(None)  # a launcher ends the other processes as soon as one exits
         finally:
             self.close()
         raise (Interrupted if number == signal.SIGINT else Preempted)(128 + number)
@@ -146,35 +146,38 @@ class Preemption:
             self._ending.set()
             self._thread.join(_ANSWER_SECONDS)
 
-    def _run(self, store: Any) -> None:
-        """Agree on the last step; then see that a slow exchange does not keep this process from it."""
-        self._watch(store)
-        if self._stop_step != _NEVER and not self._ending.wait(_patience_seconds()):
-            from hf_decentral.engine import last_round
-
+    def _run_thread(self, store: Any) -> None:
+        """Agree on the last step, then interrupt any exchange that is too slow to reach it in time."""
+        self._agree_on_last_step(store)
+        if self._stop_step != _NEVER and not self._ending.wait(_get_exchange_timeout()):
             while not self._ending.wait(_POLL_SECONDS):
                 last_round.interrupt_waits(_WAIT_SECONDS)
 
-    def _watch(self, store: Any) -> None:
+    def _agree_on_last_step(self, store: Any) -> None:
+        """Wait for a signal on any rank, publish this rank's next step, and collect those of the others."""
         try:
             while not (self.closed or self.signals.received or store.check([self._key])):
                 self._wake.wait(_POLL_SECONDS)
-            if not (self.closed or self.signals.received) and self._decide(store.get(self._key)):
+            if not (self.closed or self.signals.received) and self._choose_last_step(store.get(self._key)):
                 return  # another process has finished, and may take the store with it
             with self._lock:
                 self._answered = True
                 step = _NEVER if self.closed else self._step + 1
             store.append(self._key, f"{self._rank},{step},{self.signals.received:d} ")
             deadline = time.monotonic() + _ANSWER_SECONDS
-            while not self.closed and not self._decide(store.get(self._key)) and time.monotonic() < deadline:
+            while (
+                not self.closed
+                and not self._choose_last_step(store.get(self._key))
+                and time.monotonic() < deadline
+            ):
                 time.sleep(_POLL_SECONDS / 5)
         except RuntimeError as error:  # training itself does not need the store
             self._problem = f"the launcher's store is gone ({describe_cause(error)})"
         finally:
             self._decided.set()
 
-    def _decide(self, text: bytes) -> bool:
-        """Choose the step, if these answers suffice."""
+    def _choose_last_step(self, text: bytes) -> bool:
+        """Set the last step from the ranks' answers; return False if some are still missing."""
         answers = [tuple(map(int, answer.split(b","))) for answer in text.split()]
         steps = {rank: step for rank, step, _ in answers}
         if _NEVER not in steps.values():
@@ -189,7 +192,7 @@ class Preemption:
 
 
 class LoopPreemption:
-    """The :class:`Preemption` of an Accelerate loop, from its first check until ``end_training()``."""
+    """Handles stop signals in an Accelerate loop, from the first check until ``end_training()``."""
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
@@ -197,7 +200,7 @@ class LoopPreemption:
         protect_loader_workers()  # they start before the first check
 
     def check(self, save: str | os.PathLike[str] | Callable[[], object] | None) -> None:
-        """See :meth:`DecentralizedPlugin.exit_if_preempted`."""
+        """Save and exit if a signal arrived; implements ``DecentralizedPlugin.exit_if_preempted``."""
         accelerator = self._accelerator
         automatic = save is None and accelerator.project_configuration.automatic_checkpoint_naming
         if not (automatic or callable(save) or isinstance(save, str | os.PathLike)):
@@ -214,7 +217,7 @@ class LoopPreemption:
             self._active.save_and_exit(self.saver(save))
 
     def saver(self, save: str | os.PathLike[str] | Callable[[], object] | None) -> Callable[[], object]:
-        """Return the function that saves."""
+        """Return ``save`` if it is a function, else one that calls ``save_state`` with that folder."""
         return save if callable(save) else partial(self._accelerator.save_state, save)
 
     def _end_training(self, original: Callable[[], None]) -> None:

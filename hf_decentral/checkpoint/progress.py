@@ -1,4 +1,4 @@
-"""The place of a loop over ``plugin.steps``, which ``save_state`` keeps."""
+"""The position of a ``plugin.steps`` loop, which ``save_state`` stores."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ logger = logging.getLogger(__name__)
 
 
 class Progress:
-    """Counts the steps that are done.
+    """Counts the completed steps of a loop.
 
     Attributes:
-        seeds: of each prepared loader's order. Random states in a checkpoint no longer show them.
+        seeds: the shuffling seed of each prepared loader, which the saved random states cannot recover.
     """
 
     def __init__(self) -> None:
@@ -25,36 +25,36 @@ class Progress:
         self._loaded: int | None = None
 
     def first_step(self, given: int | None, total: int, announce: bool) -> int:
-        """Return the given step; else that of the checkpoint loaded since the last loop, or 0."""
+        """Return the step to start at: ``given``, else that of a newly loaded checkpoint, else 0."""
         loaded, self._loaded = self._loaded, None
         if given is not None or loaded is None:
             return given or 0
         if announce and loaded:
-            message = "The checkpoint is at step %d, so %d of %d steps remain; start=0 would count anew."
+            message = "The checkpoint is at step %d, so %d of %d steps remain; start=0 restarts the count."
             logger.warning(message, loaded, max(0, total - loaded), total)
         elif announce:
             logger.warning("The checkpoint holds no step, so the loop counts from 0; start= sets another.")
         return loaded
 
     def count(self, steps: Iterable[int], optimizers: Iterable[Optimizer]) -> Iterator[int]:
-        """Yield the steps. Each is done with its update, since a loop may save before or after that."""
+        """Yield the steps, counting each as complete at its optimizer update: a loop may save before it."""
 
-        def updated(*_: object) -> None:
+        def mark_done(*_: object) -> None:
             self._done = step + 1
 
         for step in steps:
             self._done = step
             with ExitStack() as hooks:
                 for optimizer in optimizers:
-                    hooks.enter_context(optimizer.register_step_post_hook(updated))
+                    hooks.enter_context(optimizer.register_step_post_hook(mark_done))
                 yield step
-            updated()
+            mark_done()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the steps that are done, and the seeds."""
+        """Return the number of completed steps and the loaders' seeds."""
         return {"steps": self._done, "seeds": dict(self.seeds)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a checkpoint; earlier formats have no such state."""
+        """Restore the position; checkpoints of earlier releases have none, and start at 0."""
         self._done = self._loaded = state.get("steps", 0)
         self.seeds.update(state.get("seeds", {}))

@@ -1,8 +1,8 @@
-"""Checkpoints that hold each worker's replica and no mean, as a signal leaves them under gossip.
+"""Checkpoints that hold each worker's replica but not their mean, as saved after a signal under gossip.
 
-Taking the mean would send the whole model, which a slow link cannot do before the launcher kills the run. So
-it is taken when loading, and only by a run that does not continue each replica. Such a folder has no file
-that ``from_pretrained`` reads. Its manifest lists the files of all processes, also those on other disks.
+Averaging would send the whole model, which a slow link cannot do before the launcher kills the run. So the
+mean is computed at load time, and only if the run does not resume each replica. Such a folder has no file
+that ``from_pretrained`` reads. Its manifest lists the files of all processes, including those on other disks.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from torch import Tensor, nn
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.folder import (
+    NO_MODEL_NOTE,
     REPLICAS,
     WORKER,
     Saving,
-    Unfit,
-    checksum,
-    not_loaded,
+    UnusableCheckpoint,
+    compute_checksum,
+    describe_load_failure,
     read_manifest,
     run_on_all_ranks,
 )
@@ -35,20 +36,24 @@ from hf_decentral.engine.sharing import is_dtensor
 from hf_decentral.errors import CheckpointError
 from hf_decentral.transport.processes import get_comm_device
 
-_NOTE = "NO_MODEL_HERE.txt"
-_NOTE_TEXT = """A signal stopped this run. The folder holds each worker's own weights, and not their mean.
-Resume from it to continue; the next checkpoint, or save_model(), writes a model that from_pretrained reads.
+_NOTE_TEXT = """A signal stopped this run. This folder holds each worker's own weights, but not their mean.
+The next checkpoint, or save_model(), writes a model that from_pretrained reads. To resume, start the same
+command on all hosts with:
+
+    Trainer             trainer.train(resume_from_checkpoint=True), or --resume_from_checkpoint true
+    Accelerate loop     accelerator.load_state(THIS_FOLDER)
+    pretrain_gpt2.py    --resume
 """
 
 
-def mean_is_remote(handler: SyncHandler) -> bool:
-    """Return whether the mean of all workers takes a transfer of the model."""
+def mean_needs_network(handler: SyncHandler) -> bool:
+    """Return whether averaging the workers' weights requires sending the model over the network."""
     return bool(handler.handles) and handler.config.workers > 1
 
 
 def must_skip_mean(handler: SyncHandler) -> bool:
-    """Return whether the checkpoint that is being saved has no time for the mean."""
-    return stopping.is_saving() and mean_is_remote(handler)
+    """Return whether this is the final save after a signal, which has no time to average the weights."""
+    return stopping.is_saving() and mean_needs_network(handler)
 
 
 def describe_layout(model: nn.Module) -> State:
@@ -66,16 +71,16 @@ def describe_layout(model: nn.Module) -> State:
     return {"private": [name for name, t in tensors.items() if is_worker_local(t)], "cuts": cuts}
 
 
-def list_replicas(saving: Saving, handler: SyncHandler, process: int) -> dict[str, Any]:
-    """Return the manifest's entry for the workers' files, once they are written. Collective."""
+def gather_checksums(saving: Saving, handler: SyncHandler, process: int) -> dict[str, Any]:
+    """Return the manifest entry with the checksum of every worker's file. Collective."""
     name, sums = WORKER.format(process), []
 
-    def finish() -> None:
-        sums.append(checksum(saving.path / name))
-        if saving.keeper:
-            (saving.path / _NOTE).write_text(_NOTE_TEXT, encoding="utf-8")
+    def finish_files() -> None:
+        sums.append(compute_checksum(saving.path / name))
+        if saving.is_writer:
+            (saving.path / NO_MODEL_NOTE).write_text(_NOTE_TEXT, encoding="utf-8")
 
-    saving.together(finish)
+    saving.run_on_all_ranks(finish_files)
     return {REPLICAS: dict(handler.gather((name, sums[0])))}
 
 
@@ -102,39 +107,42 @@ def read_mean(folder: Path, handler: SyncHandler, accelerator: Accelerator) -> l
     everywhere = all(len(files) == len(names) for files in seen)
     own = [k for k in here if everywhere or readers[k] == accelerator.process_index]
 
-    def add_files() -> list[_Sum]:
-        first = _read(folder, manifest, min(here, default=0))
-        sums = [_Sum(*model, manifest) for model in zip(first["models"], first["layouts"], strict=True)]
+    def add_files() -> list[_WeightSum]:
+        first = _read_verified(folder, manifest, min(here, default=0))
+        sums = [_WeightSum(*model, manifest) for model in zip(first["models"], first["layouts"], strict=True)]
         for k in own:
-            state = first if k == here[0] else _read(folder, manifest, k)
+            state = first if k == here[0] else _read_verified(folder, manifest, k)
             for total, values, layout in zip(sums, state["models"], state["layouts"], strict=True):
                 total.add(k, values, layout)
         return sums
 
-    sums = run_on_all_ranks(handler.gather, add_files, not_loaded(folder))
+    sums = run_on_all_ranks(handler.gather, add_files, describe_load_failure(folder))
     with handler.translate_errors():
-        return [total.divide(None if everywhere else get_comm_device(accelerator.device)) for total in sums]
+        return [
+            total.compute_mean(None if everywhere else get_comm_device(accelerator.device)) for total in sums
+        ]
 
 
-def _read(folder: Path, manifest: dict[str, Any], process: int) -> State:
+def _read_verified(folder: Path, manifest: dict[str, Any], process: int) -> State:
+    """Return the saved state of one process, after verifying its checksum."""
     path = folder / WORKER.format(process)
-    if checksum(path) != manifest[REPLICAS][path.name]:
-        raise Unfit(f"{path.name} is damaged, or comes from another save")
+    if compute_checksum(path) != manifest[REPLICAS][path.name]:
+        raise UnusableCheckpoint(f"{path.name} is damaged, or comes from another save")
     return read_lazily(path)
 
 
 def read_lazily(path: Path) -> State:
-    """Return a worker's file; its tensors are read from the disk only when they are used."""
+    """Return the state in a worker's file, with its tensors memory-mapped."""
     import torch.distributed.tensor  # slow, and lets torch.load accept shards
 
     state: State = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
     return state
 
 
-class _Sum:
-    """The sum of one model over the saved processes, in double precision: equal tensors keep their bits.
+class _WeightSum:
+    """Sums one model's weights over the saved processes, in float64 so that equal weights stay exact.
 
-    Integers and private parameters are the first worker's, as in a checkpoint that holds the mean.
+    Integer tensors and worker-local parameters are taken from the first worker, as in a regular checkpoint.
     """
 
     def __init__(self, like: State, layout: State, manifest: dict[str, Any]) -> None:
@@ -149,6 +157,7 @@ class _Sum:
                 self._terms[name] = (parts if first_only else manifest["processes"]), parts
 
     def add(self, process: int, values: State, layout: State) -> None:
+        """Add the weights of one process; a shard goes to its slice of the full tensor."""
         for name, total in self._totals.items():
             if process < self._terms[name][0]:
                 part = to_local(values[name])
@@ -158,8 +167,8 @@ class _Sum:
                 if part.numel():
                     total += part.to(total.dtype)
 
-    def divide(self, reduce_on: torch.device | None) -> State:
-        """Return the mean; with a device, of the sums of all processes. Then it is collective."""
+    def compute_mean(self, reduce_on: torch.device | None) -> State:
+        """Return the mean. With ``reduce_on``, first all-reduce the sums on that device (collective)."""
         mean = dict(self._like)
         for name, (processes, parts) in self._terms.items():
             total = self._totals.pop(name)

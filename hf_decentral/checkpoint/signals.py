@@ -26,7 +26,8 @@ def is_enabled() -> bool:
     return os.environ.get("HF_DECENTRAL_SAVE_ON_SIGNAL", "1").lower() not in ("0", "false", "no", "off")
 
 
-def _is_free(number: int) -> bool:
+def _has_default_handler(number: int) -> bool:
+    """Return whether a signal still has its default handler, and may be taken over."""
     if number == signal.SIGINT and hasattr(sys, "ps1"):
         return False  # in a notebook or a REPL, an interrupt must never end the process
     return signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler)
@@ -44,7 +45,11 @@ class DeferredSignals:
         self.received = 0
         self._pid = os.getpid()
         self._previous: dict[int, Any] = {}
-        numbers = [number for number in SIGNALS if number in override or (is_enabled() and _is_free(number))]
+        numbers = [
+            number
+            for number in SIGNALS
+            if number in override or (is_enabled() and _has_default_handler(number))
+        ]
         if not numbers or threading.current_thread() is not threading.main_thread():
             return
         # Python runs no handler while the main thread waits in a collective, but it writes to this socket.
@@ -54,7 +59,7 @@ class DeferredSignals:
         if self._other_wakeup != -1:  # asyncio's
             signal.set_wakeup_fd(self._other_wakeup)
         self._previous = {number: signal.signal(number, self) or signal.SIG_DFL for number in numbers}
-        self._thread = threading.Thread(target=self._listen, name="signals", daemon=True)
+        self._thread = threading.Thread(target=self._listen_for_signals, name="signals", daemon=True)
         self._thread.start()
         os.register_at_fork(after_in_child=self.close)
 
@@ -68,13 +73,14 @@ class DeferredSignals:
         if self._other_wakeup != -1:
             self._writer.send(bytes([number]))
 
-    def _handles(self, number: int) -> bool:
+    def _is_handler_of(self, number: int) -> bool:
         return signal.getsignal(number) is self
 
-    def _listen(self) -> None:
+    def _listen_for_signals(self) -> None:
+        """Record signals from the wakeup socket, even while the main thread is blocked."""
         first, since = 0, 0.0
         while number := self._reader.recv(1)[0]:
-            if not self._handles(number):
+            if not self._is_handler_of(number):
                 continue
             if not first:
                 first, since = number, time.monotonic()
@@ -91,7 +97,7 @@ class DeferredSignals:
         if not self._previous:
             return
         for number, handler in self._previous.items():
-            if self._handles(number):
+            if self._is_handler_of(number):
                 signal.signal(number, handler)
         self._previous = {}
         if (wakeup := signal.set_wakeup_fd(-1)) != self._writer.fileno():
@@ -109,19 +115,21 @@ def protect_loader_workers() -> None:
     Terminals, launchers and schedulers signal them too, and torch raises in the parent when one dies.
     """
     if is_enabled():
-        loader_worker._worker_loop = _protected_loop
+        loader_worker._worker_loop = _run_protected_worker
 
 
-def _protected_loop(*args: Any, **kwargs: Any) -> None:
+def _run_protected_worker(*args: Any, **kwargs: Any) -> None:
+    """Run a data loader worker that ignores stop signals from all but its parent."""
     if hasattr(signal, "sigwaitinfo") and psutil.Process().num_threads() == 1:
         signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-        threading.Thread(target=_obey_parent, daemon=True).start()
-    else:  # the sender cannot be told, so at least avoid signals to the process group
+        threading.Thread(target=_exit_on_parent_signal, daemon=True).start()
+    else:  # the sender cannot be identified, so at least avoid signals to the process group
         os.setpgid(0, 0)
     _worker_loop(*args, **kwargs)
 
 
-def _obey_parent() -> None:
+def _exit_on_parent_signal() -> None:
+    """Exit when the parent process sends a stop signal."""
     parent = multiprocessing.parent_process()
     while parent is not None and signal.sigwaitinfo(SIGNALS).si_pid != parent.pid:
         pass

@@ -1,4 +1,4 @@
-"""The whole state of one worker as plain tensors and numbers: taken out, and put back."""
+"""Collect and restore the training state of one worker, as plain tensors and Python values."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_map
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.engine.bucket import to_local
+from hf_decentral.engine.hooks import STATE_KEY
 from hf_decentral.engine.sharing import is_dtensor
 
 if TYPE_CHECKING:
@@ -26,39 +27,41 @@ State = dict[str, Any]
 
 
 def get_models(accelerator: Accelerator) -> list[nn.Module]:
-    """The prepared models without what prepare() and torch.compile put around them."""
+    """Return the prepared models, without the wrappers of ``prepare()`` and ``torch.compile``."""
     return [accelerator.unwrap_model(m, keep_torch_compile=False) for m in accelerator._models]
 
 
-def fingerprint(accelerator: Accelerator) -> dict[str, str]:
-    """What must be equal for a checkpoint to fit, under names for the message where it does not."""
-    facts = {"the number of models": str(len(accelerator._models))}
+def build_fingerprint(accelerator: Accelerator) -> dict[str, str]:
+    """Return the shapes, dtypes and classes that a checkpoint must match, keyed by their description."""
+    fingerprint = {"the number of models": str(len(accelerator._models))}
     for k, model in enumerate(get_models(accelerator)):
         for name, tensor in model.state_dict().items():
             if isinstance(tensor, torch.Tensor):
-                facts[f"{name} of model {k}"] = f"{list(tensor.shape)} of {tensor.dtype}"
-    for kind, things in (
+                fingerprint[f"{name} of model {k}"] = f"{list(tensor.shape)} of {tensor.dtype}"
+    for kind, objects in (
         ("optimizer", [o.optimizer for o in accelerator._optimizers]),
         ("scheduler", [getattr(s, "scheduler", s) for s in accelerator._schedulers]),
         ("registered object", accelerator._custom_objects),
     ):
-        facts[f"the {kind}s"] = ", ".join(type(thing).__name__ for thing in things) or "none"
-    facts["the gradient scaler"] = "none" if accelerator.scaler is None else "one"
-    return facts
+        fingerprint[f"the {kind}s"] = ", ".join(type(item).__name__ for item in objects) or "none"
+    fingerprint["the gradient scaler"] = "none" if accelerator.scaler is None else "one"
+    return fingerprint
 
 
-def replica(accelerator: Accelerator) -> State:
-    """What differs between gossiping workers, and is the same under All-Reduce."""
+def get_replica_state(accelerator: Accelerator) -> State:
+    """Return the state dicts of models and optimizers, which differ between workers only under gossip."""
     return {
         "models": [m.state_dict() for m in get_models(accelerator)],
         "optimizers": [o.state_dict() for o in accelerator._optimizers],
     }
 
 
-def frozen(model: nn.Module, apart: Iterable[torch.Tensor] = ()) -> set[str]:
-    """Names in ``state_dict()`` of parameters that are not trained, and of what quantized ones add there;
-    without those ``apart`` and a worker's own."""
-    own = {id(tensor) for tensor in apart}
+def list_frozen_keys(model: nn.Module, diverged: Iterable[torch.Tensor] = ()) -> set[str]:
+    """Return the ``state_dict()`` keys of frozen parameters, including their quantization state.
+
+    Worker-local parameters and those in ``diverged`` are excluded, since they differ between workers.
+    """
+    own = {id(tensor) for tensor in diverged}
     parameters = model.named_parameters(remove_duplicate=False)
     names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_worker_local(p))]
     exact, within = set(names), tuple(f"{name}." for name in names)
@@ -66,16 +69,19 @@ def frozen(model: nn.Module, apart: Iterable[torch.Tensor] = ()) -> set[str]:
 
 
 def full_state_dict(model: nn.Module, wanted: bool, names: Collection[str] | None = None) -> State:
-    """The ``state_dict()`` of a model; of a sharded one with whole tensors on the CPU, or empty where they
-    are not ``wanted``. Collective among the processes that share the model. ``names`` choose a part of it."""
+    """Return a model's ``state_dict()``, with shards gathered into full tensors on the CPU.
+
+    For a sharded model this is collective over its shard group, and the result is empty unless ``wanted``.
+    ``names`` selects a subset of the keys.
+    """
     state: State = model.state_dict()
     if names is not None:
         state = {name: item for name, item in state.items() if name in names}
     if not any(map(is_dtensor, state.values())):
         return state
     whole: State = {}
-    tied: dict[tuple[int, torch.Size], torch.Tensor] = {}  # by where the part of this process lies
-    for name, item in state.items():  # one after the other: a device need not hold all of them at once
+    tied: dict[tuple[int, torch.Size], torch.Tensor] = {}  # keyed by the address of the local shard
+    for name, item in state.items():  # one at a time, since the full model may not fit on a device
         tensor = item.full_tensor() if is_dtensor(item) else item
         if wanted and isinstance(tensor, torch.Tensor):
             part = to_local(item)
@@ -87,29 +93,29 @@ def full_state_dict(model: nn.Module, wanted: bool, names: Collection[str] | Non
 
 
 def clone_state_dict(state: State) -> State:
-    """A copy of the ``state_dict()`` of a model, in which tied tensors still share their memory."""
+    """Return a deep copy of a model's ``state_dict()``, in which tied tensors stay tied."""
     return deepcopy(state)
 
 
-def own(accelerator: Accelerator) -> State:
-    """What every worker has of its own, whatever the topology."""
+def get_loop_state(accelerator: Accelerator) -> State:
+    """Return the state of schedulers, gradient scaler, loaders, accumulation and random number generators."""
     scaler = accelerator.scaler
     return {
         "schedulers": [s.state_dict() for s in accelerator._schedulers],
         "scaler": None if scaler is None else scaler.state_dict(),
-        "loaders": [_loader_state(loader) for loader in accelerator._dataloaders],
+        "loaders": [_get_loader_state(loader) for loader in accelerator._dataloaders],
         # The position in the accumulation window, whose length a resumed run may change.
         "step": accelerator.step % accelerator.gradient_accumulation_steps,
-        "random": _random_state(accelerator),
+        "random": _get_random_state(accelerator),
     }
 
 
-def put_replica(accelerator: Accelerator, handles: list[Gossip], state: State) -> None:
-    """Go on with the parameters and moments of a snapshot; weights that it leaves out stay."""
+def load_replica_state(accelerator: Accelerator, handles: list[Gossip], state: State) -> None:
+    """Load the saved weights and optimizer states; weights that ``state`` lacks stay unchanged."""
     for handle in handles:
         handle.discard()
     models = get_models(accelerator)
-    state = _on_mesh_of(next(chain(*(model.parameters() for model in models)), None), state)
+    state = _move_to_mesh(next(chain(*(model.parameters() for model in models)), None), state)
     for model, values in zip(models, state["models"], strict=True):
         _, unexpected = model.load_state_dict(values, strict=False)
         if unexpected:
@@ -118,32 +124,34 @@ def put_replica(accelerator: Accelerator, handles: list[Gossip], state: State) -
         optimizer.load_state_dict(values)
 
 
-def _on_mesh_of(like: Any, state: State) -> State:
-    """Shards of a run in which FSDP2 averaged gradients between workers, in one in which it does not, or the
-    other way round: each process has the same part, on another mesh."""
+def _move_to_mesh(like: Any, state: State) -> State:
+    """Return the model and optimizer states with their shards placed on the device mesh of ``like``.
+
+    The mesh depends on whether FSDP2 averages gradients between workers; each process's shard does not.
+    """
     if not hasattr(like, "device_mesh"):
         return state
     from torch.distributed.tensor import DTensor  # takes most of a second
 
-    def move(item: Any) -> Any:
+    def move_shard(item: Any) -> Any:
         if not isinstance(item, DTensor) or item.device_mesh == like.device_mesh:
             return item
         where = like.device_mesh, like.placements
         return DTensor.from_local(item.to_local(), *where, shape=item.shape, stride=item.stride())
 
-    return {name: tree_map(move, state[name]) for name in ("models", "optimizers")}
+    return {name: tree_map(move_shard, state[name]) for name in ("models", "optimizers")}
 
 
-def put_own(accelerator: Accelerator, state: State) -> None:
-    """Schedulers, scaler, loaders and random numbers; these last, since the rest may draw some."""
-    put_shared(accelerator, state)
+def load_loop_state(accelerator: Accelerator, state: State) -> None:
+    """Load what :func:`get_loop_state` returned; the random state last, since loading may draw from it."""
+    load_shared_state(accelerator, state)
     for loader, values in zip(accelerator._dataloaders, state["loaders"], strict=False):
-        _put_loader(loader, values)
-    _put_random(accelerator, state["random"])
+        _load_loader_state(loader, values)
+    _load_random_state(accelerator, state["random"])
 
 
-def put_shared(accelerator: Accelerator, state: State) -> None:
-    """What also fits a run with another number of workers."""
+def load_shared_state(accelerator: Accelerator, state: State) -> None:
+    """Load the part of the loop state that does not depend on the number of workers."""
     for scheduler, values in zip(accelerator._schedulers, state["schedulers"], strict=True):
         scheduler.load_state_dict(values)
     if accelerator.scaler is not None and state["scaler"]:
@@ -151,14 +159,14 @@ def put_shared(accelerator: Accelerator, state: State) -> None:
     accelerator.step = state["step"]
 
 
-def restart(accelerator: Accelerator, handles: list[Gossip], weights: list[State], state: State) -> None:
-    """Go on with given weights and the settings (not the moments) of a snapshot's optimizers."""
-    from hf_decentral.engine.hooks import STATE_KEY  # All-Reduce does not otherwise load the gossip step
-
+def restart_from_weights(
+    accelerator: Accelerator, handles: list[Gossip], weights: list[State], state: State
+) -> None:
+    """Load ``weights`` and the saved hyperparameters, and reset the optimizers' state."""
     for handle in handles:
         handle.discard()
     for model, values in zip(get_models(accelerator), weights, strict=True):
-        load_untied(model, values)
+        load_full_weights(model, values)
     for prepared, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
         optimizer: Optimizer = prepared.optimizer
         fresh = {"state": {}, "param_groups": values["param_groups"]}
@@ -168,27 +176,27 @@ def restart(accelerator: Accelerator, handles: list[Gossip], weights: list[State
         optimizer.load_state_dict(fresh)
 
 
-def load_untied(model: nn.Module, values: State) -> None:
-    """Weights from a file that holds tied ones once."""
+def load_full_weights(model: nn.Module, values: State) -> None:
+    """Load full weights from a file that stores tied ones once; raise KeyError if any are missing."""
     own_values = model.state_dict()
-    values = {name: _sharded_as(own_values.get(name), value) for name, value in values.items()}
+    values = {name: _shard_like(own_values.get(name), value) for name, value in values.items()}
     missing, unexpected = model.load_state_dict(values, strict=False)
     loaded = {to_local(own_values[name]).data_ptr() for name in values if name in own_values}
-    lost = [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]
-    if lost or unexpected:
-        raise KeyError(f"missing weights {lost}, unexpected weights {unexpected}")
+    absent = [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]
+    if absent or unexpected:
+        raise KeyError(f"missing weights {absent}, unexpected weights {unexpected}")
 
 
-def load_part(model: nn.Module, values: State) -> None:
-    """Load whole tensors into a model that may be sharded; weights that they leave out stay."""
+def load_partial_weights(model: nn.Module, values: State) -> None:
+    """Load full tensors into a model that may be sharded; weights that ``values`` lacks stay unchanged."""
     own_values = model.state_dict()
-    values = {name: _sharded_as(own_values.get(name), value) for name, value in values.items()}
+    values = {name: _shard_like(own_values.get(name), value) for name, value in values.items()}
     if unexpected := model.load_state_dict(values, strict=False).unexpected_keys:
         raise KeyError(f"unexpected weights {unexpected}")
 
 
-def _sharded_as(like: Any, value: torch.Tensor) -> torch.Tensor:
-    """A whole tensor, sharded as another one is."""
+def _shard_like(like: Any, value: torch.Tensor) -> torch.Tensor:
+    """Return ``value``, sharded in the same way as ``like``."""
     if not is_dtensor(like) or is_dtensor(value):
         return value
     from torch.distributed.tensor import distribute_tensor  # takes most of a second
@@ -197,8 +205,8 @@ def _sharded_as(like: Any, value: torch.Tensor) -> torch.Tensor:
     return distribute_tensor(value, like.device_mesh, like.placements, src_data_rank=None)
 
 
-def _loader_state(loader: Any) -> State:
-    """Where a loader stands: its epoch, the state of its shuffling, and its own state if it keeps one."""
+def _get_loader_state(loader: Any) -> State:
+    """Return a loader's epoch, its shuffling generator's state, and its own state if it is stateful."""
     generator = getattr(loader, "synchronized_generator", None)
     return {
         "iteration": getattr(loader, "iteration", None),
@@ -207,7 +215,7 @@ def _loader_state(loader: Any) -> State:
     }
 
 
-def _put_loader(loader: Any, state: State) -> None:
+def _load_loader_state(loader: Any, state: State) -> None:
     if state["iteration"] is not None and hasattr(loader, "iteration"):
         loader.iteration = state["iteration"]
     generator = getattr(loader, "synchronized_generator", None)
@@ -217,7 +225,7 @@ def _put_loader(loader: Any, state: State) -> None:
         loader.load_state_dict(state["stateful"])
 
 
-def _random_state(accelerator: Accelerator) -> State:
+def _get_random_state(accelerator: Accelerator) -> State:
     kind, keys, *rest = np.random.get_state()
     device = accelerator.device
     return {
@@ -230,7 +238,7 @@ def _random_state(accelerator: Accelerator) -> State:
     }
 
 
-def _put_random(accelerator: Accelerator, state: State) -> None:
+def _load_random_state(accelerator: Accelerator, state: State) -> None:
     kind, keys, *rest = state["numpy"]
     random.setstate(state["python"])
     np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))

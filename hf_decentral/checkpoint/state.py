@@ -1,11 +1,11 @@
-"""``save_state`` and ``load_state`` of an Accelerator, and what the Trainer's checkpoints share with them.
+"""An Accelerator's ``save_state`` and ``load_state``, and the helpers that the Trainer shares with them.
 
-The folder of a checkpoint:
+A checkpoint contains:
 
     decentral.json              workers, topology, fingerprint, size and CRC-32 of every file: written last
-    model.safetensors           the consensus: what anybody loads
-    decentral_worker_3.pt       worker 3's replica, moments, schedulers, scaler, loaders, random numbers
-    decentral_custom_3.pkl      worker 3's registered objects, where there are any
+    model.safetensors           the consensus (the mean of all workers), for inference
+    decentral_worker_3.pt       worker 3's replica, optimizers, schedulers, scaler, loaders, random state
+    decentral_custom_3.pkl      worker 3's registered objects, if any
 
 Under All-Reduce the replicas are equal, and only the first worker's file of each disk holds one.
 A signal under gossip leaves no consensus; see :mod:`hf_decentral.checkpoint.replicas`.
@@ -37,13 +37,13 @@ from hf_decentral.checkpoint.folder import (
     REPLICAS,
     WORKER,
     Saving,
-    check,
+    describe_load_failure,
     is_complete,
     lacks_mean,
-    not_loaded,
-    other_run,
+    make_mismatch_error,
     read_manifest,
     run_on_all_ranks,
+    verify_files,
 )
 from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.checkpoint.snapshot import State
@@ -57,113 +57,121 @@ RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file
 logger = logging.getLogger(__name__)
 
 
-class Run(Protocol):
-    """What checkpoints need of the plugin."""
+class CheckpointedRun(Protocol):
+    """The part of the plugin's interface that checkpoints use."""
 
     progress: Progress
 
     @property
     def accelerator(self) -> Accelerator:
-        """Holds the objects to save."""
+        """The Accelerator whose prepared objects are saved."""
 
     @property
     def handler(self) -> SyncHandler:
-        """Synchronizes the workers."""
+        """The handler that synchronizes the workers."""
 
     @property
     def topology(self) -> str:
-        """Its name."""
+        """The name of the topology."""
 
     @property
     def averaging(self) -> str:
-        """Its name."""
+        """The name of the averaging method."""
 
     def accepts_topology(self, topology: str) -> bool:
-        """Return whether a checkpoint of that topology may be one of this run."""
+        """Return whether this run can resume a checkpoint that was saved with that topology."""
 
-    def restore_choice(self, optimizers: Sequence[State], same: bool) -> None:
-        """Run before the states of the optimizers are loaded."""
-
-
-# ---- what Accelerate's and the Trainer's have in common ----
+    def restore_choice(self, optimizers: Sequence[State], exact: bool) -> None:
+        """Restore what ``topology="auto"`` chose. Called before the optimizer states are loaded."""
 
 
-def write_worker(plugin: Run, folder: Path, state: State) -> None:
-    """Write this worker's file."""
+# ---- shared with the Trainer ----
+
+
+def write_worker_file(plugin: CheckpointedRun, folder: Path, state: State) -> None:
+    """Write this worker's file: ``state`` and the handler's quantization residuals."""
     residuals = plugin.handler.state_dict()
-    everything = state | {"owed": residuals} if residuals else state
+    everything = state | {"owed": residuals} if residuals else state  # the key is part of the format
     torch.save(everything, folder / WORKER.format(plugin.accelerator.process_index))
 
 
-def read_worker(plugin: Run, folder: Path) -> State:
-    """The file that this worker goes on from, on the CPU."""
-    state: State = load_plain(folder / WORKER.format(source(plugin, folder)), map_location="cpu")
+def read_worker_file(plugin: CheckpointedRun, folder: Path) -> State:
+    """Return the saved state that this worker resumes from, on the CPU."""
+    state: State = load_plain(folder / WORKER.format(choose_source_rank(plugin, folder)), map_location="cpu")
     return state
 
 
-def source(plugin: Run, folder: Path) -> int:
-    """Whose files this worker reads: its own, or with another number of workers the first here."""
+def choose_source_rank(plugin: CheckpointedRun, folder: Path) -> int:
+    """Return the rank whose files to read: this one, or the first on this disk if the world size changed."""
     manifest = read_manifest(folder)
-    if as_many(plugin, manifest):
+    if has_same_world_size(plugin, manifest):
         return int(plugin.accelerator.process_index)
-    return min(workers_in(folder), default=0)
+    return min(list_saved_ranks(folder), default=0)
 
 
-def as_many(plugin: Run, manifest: dict[str, Any]) -> bool:
-    """Whether a checkpoint is one of as many workers, with as many processes each."""
-    return _size(manifest) == (plugin.handler.config.workers, plugin.accelerator.num_processes)
+def has_same_world_size(plugin: CheckpointedRun, manifest: dict[str, Any]) -> bool:
+    """Return whether a checkpoint was saved with this run's numbers of workers and processes."""
+    return _get_saved_size(manifest) == (plugin.handler.config.workers, plugin.accelerator.num_processes)
 
 
-def continues_each(plugin: Run, manifest: dict[str, Any]) -> bool:
-    """Return whether every worker continues exactly from its own file."""
-    return as_many(plugin, manifest) and (REPLICAS not in manifest or plugin.handler.replicas_differ)
+def resumes_exactly(plugin: CheckpointedRun, manifest: dict[str, Any]) -> bool:
+    """Return whether every worker resumes exactly, from its own file."""
+    return has_same_world_size(plugin, manifest) and (
+        REPLICAS not in manifest or plugin.handler.replicas_differ
+    )
 
 
-def _size(manifest: dict[str, Any]) -> tuple[int, int]:
-    """Numbers of workers and of processes."""
+def _get_saved_size(manifest: dict[str, Any]) -> tuple[int, int]:
+    """Return the numbers of workers and of processes that saved a checkpoint."""
     workers = manifest.get("workers", 0)
     return workers, manifest.get("processes", workers)
 
 
-def _replicas_fit(plugin: Run, manifest: dict[str, Any]) -> bool:
-    """Whether any worker can go on from any other's file: under All-Reduce, unless it holds a part only."""
-    workers, processes = _size(manifest)
-    return _one_replica(plugin.handler) and workers == processes and REPLICAS not in manifest
+def _replicas_interchangeable(plugin: CheckpointedRun, manifest: dict[str, Any]) -> bool:
+    """Return whether any worker can resume from any other's file, as under unsharded All-Reduce."""
+    workers, processes = _get_saved_size(manifest)
+    return _has_identical_replicas(plugin.handler) and workers == processes and REPLICAS not in manifest
 
 
-def _one_replica(handler: SyncHandler) -> bool:
+def _has_identical_replicas(handler: SyncHandler) -> bool:
+    """Return whether all processes hold the same, unsharded model and optimizer state."""
     return not handler.replicas_differ and handler.config.mesh is None
 
 
-def workers_in(folder: Path) -> list[int]:
-    """The processes whose state lies in a checkpoint; none where that holds a consensus alone."""
+def list_saved_ranks(folder: Path) -> list[int]:
+    """Return the ranks whose worker files are in this folder; none if it holds only the consensus."""
     manifest = read_manifest(folder)
-    return [k for k in range(_size(manifest)[1]) if WORKER.format(k) in manifest.get("files", {})]
+    return [k for k in range(_get_saved_size(manifest)[1]) if WORKER.format(k) in manifest.get("files", {})]
 
 
-def check_files(plugin: Run, folder: Path) -> None:
-    """See that all files that this worker needs are whole; raises Unfit."""
-    worker = source(plugin, folder)
+def check_files(plugin: CheckpointedRun, folder: Path) -> None:
+    """Raise UnusableCheckpoint if a file that this worker needs is missing or damaged."""
+    worker = choose_source_rank(plugin, folder)
     own = (WORKER.format(worker), _CUSTOM.format(worker), RESIDUALS.format(worker))
-    check(folder, own, first=plugin.accelerator.is_local_main_process)
+    verify_files(folder, own, first=plugin.accelerator.is_local_main_process)
 
 
-def build_manifest(plugin: Run, folder: Path, gather: Gather) -> dict[str, Any]:
-    """Return what a manifest says of the run; warn of weights that are not finite or drifted. Collective."""
-    models = snapshot.get_models(plugin.accelerator)
-    own = all_finite([p for model in models for p in model.parameters() if p.requires_grad])
-    broken = [worker for worker, fine in enumerate(gather(own)) if not fine]
-    if broken and plugin.accelerator.is_main_process:
-        logger.warning(
-            "%s holds weights that are not finite, of workers %s; the last finite checkpoint stays, whatever "
-            "the limit is", folder, broken,
-        )  # fmt: skip
+def warn_if_drifted(plugin: CheckpointedRun, where: str) -> None:
+    """Warn on rank 0 if replicas that should be equal differ; ``where`` opens the message. Collective."""
     if (drifted := plugin.handler.find_drifted_processes()) and plugin.accelerator.is_main_process:
         logger.warning(
             "%s: replicas should be equal under All-Reduce, but processes %s differ from the first worker. "
             "Look for what only some workers do: skip a step, change weights, use another learning rate or "
-            "loss scale", folder, drifted,
+            "loss scale", where, drifted,
         )  # fmt: skip
+
+
+def build_manifest(plugin: CheckpointedRun, folder: Path, gather: Gather) -> dict[str, Any]:
+    """Return the manifest's description of the run; warn of non-finite or drifted weights. Collective."""
+    models = snapshot.get_models(plugin.accelerator)
+    own = all_finite([p for model in models for p in model.parameters() if p.requires_grad])
+    broken = [worker for worker, finite in enumerate(gather(own)) if not finite]
+    if broken and plugin.accelerator.is_main_process:
+        logger.warning(
+            "%s holds weights that are not finite, of workers %s; the last finite checkpoint is kept "
+            "regardless of the limit", folder, broken,
+        )  # fmt: skip
+    warn_if_drifted(plugin, str(folder))
     return {
         "version": 1,
         "workers": plugin.handler.config.workers,
@@ -174,49 +182,53 @@ def build_manifest(plugin: Run, folder: Path, gather: Gather) -> dict[str, Any]:
     }
 
 
-def restore(plugin: Run, folder: Path, read: Callable[[], State], put: Callable[[State, bool], None]) -> None:
-    """Go on with what every worker saved; with other numbers of workers a warning says from what. Collective.
+def restore_workers(
+    plugin: CheckpointedRun, folder: Path, read: Callable[[], State], load: Callable[[State, bool], None]
+) -> None:
+    """Load every worker's saved state; warn if the run cannot resume exactly. Collective.
 
     Args:
-        read: reads what this worker needs, and checks that it fits.
-        put: puts it in place; its second argument says whether as many workers have saved it.
+        read: returns this worker's saved state, after checking that it matches the run.
+        load: loads that state. Its second argument is True if each worker resumes its own replica.
 
     Raises:
-        CheckpointError: on every worker. Where one cannot read its part, nothing is changed.
+        CheckpointError: on every worker. If one cannot read its part, nothing is changed.
     """
-    state = run_on_all_ranks(plugin.handler.gather, read, not_loaded(folder))
+    state = run_on_all_ranks(plugin.handler.gather, read, describe_load_failure(folder))
     manifest = read_manifest(folder)
-    check_one_save(plugin, folder, manifest.get("token"))
-    same = continues_each(plugin, manifest)
-    plugin.restore_choice(state["optimizers"], same)
+    check_same_save(plugin, folder, manifest.get("token"))
+    exact = resumes_exactly(plugin, manifest)
+    plugin.restore_choice(state["optimizers"], exact)
 
-    def place() -> None:
-        put(state, same)
-        plugin.handler.load_state_dict(state.get("owed", ()) if same else ())
+    def load_on_rank() -> None:
+        load(state, exact)
+        plugin.handler.load_state_dict(state.get("owed", ()) if exact else ())
 
-    run_on_all_ranks(plugin.handler.gather, place, not_fitting(folder))
-    if not same and plugin.accelerator.is_main_process:
+    run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partial_load(folder))
+    if not exact and plugin.accelerator.is_main_process:
         logger.warning(
-            "%s was written by %s and is loaded by %s: every worker starts from %s; %s start anew",
+            "%s was written by %s and is loaded by %s: every worker starts from %s; %s are reset",
             folder,
-            describe_workers(*_size(manifest)),
+            describe_workers(*_get_saved_size(manifest)),
             describe_workers(plugin.handler.config.workers, plugin.accelerator.num_processes),
-            "the saved moments" if _replicas_fit(plugin, manifest) else "the consensus with new moments",
+            "the saved moments"
+            if _replicas_interchangeable(plugin, manifest)
+            else "the consensus with new moments",
             "loaders and random numbers" if "loaders" in state else "random numbers",
         )
 
 
-def not_fitting(folder: Path) -> tuple[str, str, str]:
-    """Return the refusal of a checkpoint that was loaded in part."""
+def describe_partial_load(folder: Path) -> tuple[str, str, str]:
+    """Return the three parts of the error for a checkpoint that failed midway through loading."""
     return (
         f"the checkpoint {folder} was read, but not all of it fits this run",
         "the same model, optimizers, schedulers and registered objects as in the run that saved it",
-        "end this run: its state is a mixture now; start it with the code that wrote the checkpoint",
+        "end this run, whose state is partly loaded, and restart it with the code that wrote the checkpoint",
     )
 
 
-def check_one_save(plugin: Run, folder: Path, token: str | None) -> None:
-    """See that all workers read the same save: they would go on from different steps. Collective."""
+def check_same_save(plugin: CheckpointedRun, folder: Path, token: str | None) -> None:
+    """Raise unless all workers found the same save, and so resume from the same step. Collective."""
     workers: dict[tuple[str, str], list[str]] = {}
     for worker, save in enumerate(plugin.handler.gather((str(folder), token or "unnamed"))):
         workers.setdefault(save, []).append(str(worker))
@@ -227,7 +239,7 @@ def check_one_save(plugin: Run, folder: Path, token: str | None) -> None:
         )
         raise CheckpointError(
             f"the workers found checkpoints of different saves ({saves})",
-            "all workers go on from one save; hosts that share no disk may have stopped at different ones; "
+            "all workers resume from one save; hosts that share no disk may have stopped at different ones; "
             "nothing was loaded, on any worker",
             "name a checkpoint that every host has",
         )
@@ -237,21 +249,21 @@ def check_one_save(plugin: Run, folder: Path, token: str | None) -> None:
 
 
 def save_state(
-    plugin: Run,
+    plugin: CheckpointedRun,
     output_dir: str | os.PathLike[str] | None = None,
     safe_serialization: bool = True,
 ) -> Path:
     """Write every worker's state, and the consensus, into a folder. Collective.
 
-    The folder is written aside and renamed, so that a checkpoint of that name survives a failure. Inside
-    ``exit_if_preempted`` gossiping workers leave out the consensus.
+    The folder is written under another name and then renamed, so a failure leaves an earlier checkpoint of
+    that name intact. Inside ``exit_if_preempted``, gossiping workers skip the consensus.
 
     Args:
         output_dir: the folder; with automatic checkpoint naming, the next numbered one is taken instead.
-        safe_serialization: the consensus as safetensors; otherwise as ``pytorch_model.bin``.
+        safe_serialization: save the consensus as safetensors, else as ``pytorch_model.bin``.
 
     Raises:
-        CheckpointError: on every worker, where one could not write its part.
+        CheckpointError: on every worker, if one could not write its part.
     """
     accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
     if project.automatic_checkpoint_naming:
@@ -259,74 +271,79 @@ def save_state(
         project.iteration = max(plugin.handler.gather(max(project.iteration, last + 1)))
         target = _get_directory(plugin).get_path(project.iteration)
     else:
-        target = _named(output_dir)
+        target = _require_folder(output_dir)
     saving = Saving(target, accelerator.process_index, plugin.handler.gather)
     saving.open()
     if accelerator.is_main_process:
         announce_disks(str(target.parent), saving.disks)
-    facts = _write_all(plugin, saving, safe_serialization)
-    facts["fingerprint"] = snapshot.fingerprint(accelerator)
-    saving.commit(build_manifest(plugin, target, plugin.handler.gather) | facts)
-    if project.automatic_checkpoint_naming and saving.keeper:
+    metadata = _write_files(plugin, saving, safe_serialization)
+    metadata["fingerprint"] = snapshot.build_fingerprint(accelerator)
+    saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)
+    if project.automatic_checkpoint_naming and saving.is_writer:
         _get_directory(plugin).rotate(project.total_limit)
     project.iteration += 1
     return target
 
 
-def _write_all(plugin: Run, saving: Saving, safe: bool) -> dict[str, Any]:
-    """Write the files; return what the manifest must say of them. Collective."""
+def _write_files(plugin: CheckpointedRun, saving: Saving, safe: bool) -> dict[str, Any]:
+    """Write all files of a checkpoint, and return extra entries for its manifest. Collective."""
     accelerator = plugin.accelerator
     if replicas.must_skip_mean(plugin.handler):
         if accelerator._save_model_state_pre_hook:
-            saving.together(lambda: _run_hooks(accelerator, saving.path / _HOOKS, saving.keeper))
+            saving.run_on_all_ranks(lambda: _run_hooks(accelerator, saving.path / _HOOKS, saving.is_writer))
         layouts = [replicas.describe_layout(model) for model in snapshot.get_models(accelerator)]
-        saving.together(lambda: _write_own(plugin, saving, {"layouts": layouts}))
-        return replicas.list_replicas(saving, plugin.handler, accelerator.process_index)
+        saving.run_on_all_ranks(lambda: _write_worker_state(plugin, saving, {"layouts": layouts}))
+        return replicas.gather_checksums(saving, plugin.handler, accelerator.process_index)
     with ExitStack() as stack:
         for model in accelerator._models:
             if plugin.handler.exchanges(model):
                 stack.enter_context(plugin.handler.averaged(model))
-        saving.together(lambda: _write_mean(plugin, saving, safe))
-    saving.together(lambda: _write_own(plugin, saving, {}))
+        saving.run_on_all_ranks(lambda: _write_mean(plugin, saving, safe))
+    saving.run_on_all_ranks(lambda: _write_worker_state(plugin, saving, {}))
     return {}
 
 
-def _run_hooks(accelerator: Accelerator, folder: Path, keeper: bool) -> list[State]:
-    """Run the save hooks; return the weights that they leave to be written."""
-    weights = [snapshot.full_state_dict(model, keeper) for model in snapshot.get_models(accelerator)]
+def _run_hooks(accelerator: Accelerator, folder: Path, is_writer: bool) -> list[State]:
+    """Run Accelerate's save hooks, and return the weights that remain to be written."""
+    weights = [snapshot.full_state_dict(model, is_writer) for model in snapshot.get_models(accelerator)]
     folder.mkdir(exist_ok=True)
     for hook in accelerator._save_model_state_pre_hook.values():
-        hook(accelerator._models, weights, str(folder))  # as in Accelerate, it may take weights out
+        hook(accelerator._models, weights, str(folder))  # as in Accelerate, a hook may remove weights
     return weights
 
 
-def _write_mean(plugin: Run, saving: Saving, safe: bool) -> None:
-    weights = _run_hooks(plugin.accelerator, saving.path, saving.keeper)
-    if saving.keeper:
+def _write_mean(plugin: CheckpointedRun, saving: Saving, safe: bool) -> None:
+    """Write the models' current weights, which the caller has averaged, once per disk."""
+    weights = _run_hooks(plugin.accelerator, saving.path, saving.is_writer)
+    if saving.is_writer:
         for k, state in enumerate(weights):
-            path = saving.path / _weights_name(k, safe)
-            save_file(_once(state), path, metadata={"format": "pt"}) if safe else torch.save(state, path)
+            path = saving.path / _get_weights_name(k, safe)
+            if safe:
+                save_file(_drop_tied_duplicates(state), path, metadata={"format": "pt"})
+            else:
+                torch.save(state, path)
 
 
-def _write_own(plugin: Run, saving: Saving, extra: State) -> None:
+def _write_worker_state(plugin: CheckpointedRun, saving: Saving, extra: State) -> None:
+    """Write this worker's state and registered objects."""
     accelerator = plugin.accelerator
-    state = snapshot.own(accelerator) | {"progress": plugin.progress.state_dict()} | extra
-    if saving.keeper or not _one_replica(plugin.handler):
-        state |= snapshot.replica(accelerator)
-    write_worker(plugin, saving.path, state)
+    state = snapshot.get_loop_state(accelerator) | {"progress": plugin.progress.state_dict()} | extra
+    if saving.is_writer or not _has_identical_replicas(plugin.handler):
+        state |= snapshot.get_replica_state(accelerator)
+    write_worker_file(plugin, saving.path, state)
     if accelerator._custom_objects:
-        custom = [thing.state_dict() for thing in accelerator._custom_objects]
+        custom = [registered.state_dict() for registered in accelerator._custom_objects]
         torch.save(custom, saving.path / _CUSTOM.format(accelerator.process_index))
 
 
-def _weights_name(model: int, safe: bool) -> str:
-    """The name that Accelerate's load_checkpoint_in_model and from_pretrained look for."""
+def _get_weights_name(model: int, safe: bool) -> str:
+    """Return the file name that ``load_checkpoint_in_model`` and ``from_pretrained`` expect."""
     name = "model{}.safetensors" if safe else "pytorch_model{}.bin"
     return name.format(f"_{model}" if model else "")
 
 
-def _once(state: State) -> dict[str, torch.Tensor]:
-    """Tied weights under their first name only, as safetensors wants them."""
+def _drop_tied_duplicates(state: State) -> dict[str, torch.Tensor]:
+    """Return the tensors with tied ones under their first name only, as safetensors requires."""
     seen: set[int] = set()
     single = {}
     for name, tensor in state.items():
@@ -340,111 +357,125 @@ def _once(state: State) -> dict[str, torch.Tensor]:
 
 
 def load_state(
-    plugin: Run, input_dir: str | os.PathLike[str] | None = None, **load_model_kwargs: Any
+    plugin: CheckpointedRun, input_dir: str | os.PathLike[str] | None = None, **load_model_kwargs: Any
 ) -> None:
-    """Go on exactly where :func:`save_state` was called. Collective.
+    """Resume exactly where :func:`save_state` was called. Collective.
 
-    With another number of workers every worker starts from the consensus with new moments (under All-Reduce
-    with the saved ones), and a warning says so. A checkpoint of stock Accelerate gives all its one replica.
+    If the number of workers changed, all start from the consensus with a fresh optimizer state (under
+    All-Reduce, with the saved one), and a warning is logged. From a checkpoint of stock Accelerate, all
+    workers load its single replica.
 
     Args:
-        input_dir: the folder; None: the last numbered one that every worker has.
-        load_model_kwargs: not used here; Accelerate's own takes them.
+        input_dir: the folder. None loads the latest numbered one that every worker has.
+        load_model_kwargs: passed to Accelerate for a stock checkpoint; otherwise unused.
 
     Raises:
-        CheckpointError: on every worker, where one has no whole checkpoint of this run. Nothing is changed.
+        CheckpointError: on every worker, if one has no complete checkpoint of this run. Nothing is changed.
     """
     accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
     if input_dir is None and project.automatic_checkpoint_naming:
         directory = _get_directory(plugin)
+        directory.recover(accelerator.process_index, plugin.handler.gather)
         latest = directory.find_latest_on_all_ranks(
             plugin.handler.gather, lambda f: is_complete(f) or _is_stock(f)
         )
         # Without one, loading the newest folder reports what it lacks.
         folder = latest or directory.get_path(max(directory.list_all(), default=0))
     else:
-        folder = _named(input_dir)
+        folder = _require_folder(input_dir)
     saving = Saving(folder, accelerator.process_index, plugin.handler.gather)
     first = accelerator.is_local_main_process and folder.parent.is_dir()
-    run_on_all_ranks(plugin.handler.gather, lambda: saving.recover() if first else None, not_loaded(folder))
+    run_on_all_ranks(
+        plugin.handler.gather, lambda: saving.recover() if first else None, describe_load_failure(folder)
+    )
     if all(plugin.handler.gather(_is_stock(folder))):
         return _load_stock(plugin, folder, load_model_kwargs)
     mean = None
-    if all(plugin.handler.gather(lacks_mean(folder) and not as_many(plugin, read_manifest(folder)))):
-        check_one_save(plugin, folder, read_manifest(folder).get("token"))
+    if all(
+        plugin.handler.gather(lacks_mean(folder) and not has_same_world_size(plugin, read_manifest(folder)))
+    ):
+        check_same_save(plugin, folder, read_manifest(folder).get("token"))
         mean = replicas.read_mean(folder, plugin.handler, accelerator)
-    restore(plugin, folder, lambda: _read(plugin, folder, mean), lambda *read: _put(plugin, folder, *read))
+    restore_workers(
+        plugin, folder, lambda: _read_state(plugin, folder, mean), partial(_apply_state, plugin, folder)
+    )
     number = _get_directory(plugin).parse_number(folder) if project.automatic_checkpoint_naming else None
     if number is not None:
         project.iteration = number + 1
 
 
 def _is_stock(folder: Path) -> bool:
+    """Return whether stock Accelerate wrote this checkpoint."""
     return not (folder / MANIFEST).exists() and any(folder.glob("random_states_*.pkl"))
 
 
-def _load_stock(plugin: Run, folder: Path, options: dict[str, Any]) -> None:
+def _load_stock(plugin: CheckpointedRun, folder: Path, options: dict[str, Any]) -> None:
+    """Load a checkpoint of stock Accelerate on every worker. Collective."""
     if plugin.accelerator.is_local_main_process:
         logger.warning("The checkpoint holds a single replica; all workers continue from it.")
     load = partial(Accelerator.load_state, plugin.accelerator, str(folder), **options)
-    run_on_all_ranks(plugin.handler.gather, load, not_fitting(folder))
+    run_on_all_ranks(plugin.handler.gather, load, describe_partial_load(folder))
     plugin.progress.load_state_dict({})
     plugin.handler.load_state_dict(())
     for handle in plugin.handler.handles:
         handle.average_parameters()  # resets the averaging method's state, which belonged to one worker
 
 
-def _read(plugin: Run, folder: Path, mean: list[State] | None) -> State:
-    """What this worker needs from the folder, on the CPU."""
+def _read_state(plugin: CheckpointedRun, folder: Path, mean: list[State] | None) -> State:
+    """Return this worker's saved state on the CPU, after checking that it matches the run."""
     accelerator, manifest = plugin.accelerator, read_manifest(folder)
     check_files(plugin, folder)
     if not plugin.accepts_topology(str(manifest.get("topology"))):
-        raise other_run("the topology", repr(manifest.get("topology")), repr(plugin.topology))
-    saved, expected = manifest.get("fingerprint", {}), snapshot.fingerprint(accelerator)
+        raise make_mismatch_error("the topology", repr(manifest.get("topology")), repr(plugin.topology))
+    saved, expected = manifest.get("fingerprint", {}), snapshot.build_fingerprint(accelerator)
     for what in (*expected, *saved):
         if saved.get(what) != expected.get(what):
-            raise other_run(what, saved.get(what, "not there"), expected.get(what, "not there"))
-    state = read_worker(plugin, folder)
+            raise make_mismatch_error(what, saved.get(what, "not there"), expected.get(what, "not there"))
+    state = read_worker_file(plugin, folder)
     if "models" not in state:
-        first = load_plain(folder / WORKER.format(min(workers_in(folder), default=0)), map_location="cpu")
+        first = load_plain(
+            folder / WORKER.format(min(list_saved_ranks(folder), default=0)), map_location="cpu"
+        )
         state |= {name: first[name] for name in ("models", "optimizers")}
     if mean is not None:
         state["weights"] = mean
-    elif not as_many(plugin, manifest) and not _replicas_fit(plugin, manifest):
-        paths = [folder / _weights_name(k, True) for k in range(len(accelerator._models))]
+    elif not has_same_world_size(plugin, manifest) and not _replicas_interchangeable(plugin, manifest):
+        paths = [folder / _get_weights_name(k, True) for k in range(len(accelerator._models))]
         state["weights"] = [
             load_file(path)
             if path.is_file()
-            else load_plain(folder / _weights_name(k, False), map_location="cpu")
+            else load_plain(folder / _get_weights_name(k, False), map_location="cpu")
             for k, path in enumerate(paths)
         ]
     if accelerator._custom_objects:
         # As in Accelerate: a registered object may keep anything in its state.
-        path = folder / _CUSTOM.format(source(plugin, folder))
+        path = folder / _CUSTOM.format(choose_source_rank(plugin, folder))
         state["custom"] = torch.load(path, map_location="cpu", weights_only=False)
     return state
 
 
-def _put(plugin: Run, folder: Path, state: State, same: bool) -> None:
+def _apply_state(plugin: CheckpointedRun, folder: Path, state: State, exact: bool) -> None:
+    """Run the load hooks, then load ``state`` into the Accelerator's objects."""
     accelerator = plugin.accelerator
     for hook in accelerator._load_model_state_pre_hook.values():
         hook(list(accelerator._models), str(folder / _HOOKS if lacks_mean(folder) else folder))
     if "weights" in state:
-        snapshot.restart(accelerator, plugin.handler.handles, state["weights"], state)
+        snapshot.restart_from_weights(accelerator, plugin.handler.handles, state["weights"], state)
     else:
-        snapshot.put_replica(accelerator, plugin.handler.handles, state)
-    for thing, values in zip(accelerator._custom_objects, state.get("custom", ()), strict=True):
-        thing.load_state_dict(values)
-    (snapshot.put_own if same else snapshot.put_shared)(accelerator, state)
+        snapshot.load_replica_state(accelerator, plugin.handler.handles, state)
+    for registered, values in zip(accelerator._custom_objects, state.get("custom", ()), strict=True):
+        registered.load_state_dict(values)
+    (snapshot.load_loop_state if exact else snapshot.load_shared_state)(accelerator, state)
     plugin.progress.load_state_dict(state.get("progress", {}))
 
 
-def _get_directory(plugin: Run) -> CheckpointDir:
+def _get_directory(plugin: CheckpointedRun) -> CheckpointDir:
     """Return the directory that Accelerate's automatic checkpoint naming uses."""
     return CheckpointDir(Path(plugin.accelerator.project_dir).absolute(), ACCELERATE_PREFIX)
 
 
-def _named(folder: str | os.PathLike[str] | None) -> Path:
+def _require_folder(folder: str | os.PathLike[str] | None) -> Path:
+    """Return the folder as an absolute path; raise if none was given."""
     if folder is None:
         raise CheckpointError(
             "no folder was named",

@@ -1,1 +1,1 @@
-"""Recipes, run folders and comparisons: what the scripts, `demo`, `report` and `reproduce` share."""
+"""Recipes, run folders and comparisons, shared by the scripts, `demo`, `report` and `reproduce`."""

@@ -1,4 +1,4 @@
-"""What can be reproduced: tasks, their sizes, and the variants that are compared."""
+"""The tasks, sizes and training variants that ``reproduce`` and ``demo`` offer."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ Flags = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class Variant:
-    """A way to train. The script chooses Adam for All-Reduce and AccumAdam for gossip, unless told.
+    """One training method of a comparison. By default All-Reduce uses Adam, and gossip AccumAdam.
 
     Attributes:
-        label: the name in tables; ``{optim}`` stands for the optimizer that the run used.
+        label: the name in tables; ``{optim}`` is replaced by the optimizer that the run used.
         flags: further flags of the script.
     """
 
@@ -49,7 +49,7 @@ VARIANTS = {
 
 
 def variant(name: str) -> Variant:
-    """Return a variant of the table, or any other one spelled ``TOPOLOGY[+AVERAGING]``."""
+    """Return the variant of this name, from the table or parsed as ``TOPOLOGY[+AVERAGING]``."""
     topology, _, averaging = name.partition("+")
     label = f"All-Reduce, {averaging}" if topology == "allreduce" else f"{{optim}} on {name}"
     return VARIANTS.get(name) or Variant(label, topology, averaging or "plain")
@@ -57,7 +57,7 @@ def variant(name: str) -> Variant:
 
 @dataclass(frozen=True)
 class Size:
-    """The defaults of a comparison.
+    """The default recipe, variants and workers of a task at one model size.
 
     Attributes:
         recipe: a file in scripts/recipes.
@@ -77,7 +77,7 @@ class Size:
 
 @dataclass(frozen=True)
 class Task:
-    """A training script: its sizes, its flag for the validation interval, and where it saves checkpoints."""
+    """A training script, with its flag for the validation interval, checkpoint prefix and sizes."""
 
     script: str
     eval_flag: str
@@ -121,7 +121,7 @@ TASKS = {
 
 
 def find(folder: str, name: str) -> Path:
-    """Return a script, recipe or launch file, from the installed wheel or from the repository.
+    """Return the path of a bundled script, recipe or launch file, in the wheel or in the repository.
 
     Raises:
         LaunchError: it is in neither place.

@@ -1,4 +1,4 @@
-"""Compare runs with a baseline: their final losses and times, and whether they are comparable at all."""
+"""Compare the final losses and times of runs with a baseline's, and check that they are comparable."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SAME_TIME = 0.05  # repeated runs differ by this much
 # The paper's GPT-2: its parameters, and a step of gossip on its A100s, which is almost all computing.
 _GPT2_PARAMETERS, _GPT2_STEP_SECONDS = MODELS["gpt2"], 0.18
 
-# What stands in for `identity` in the summaries of earlier releases.
+# Compared instead of `identity`, which the summaries of earlier releases lack.
 _IDENTIFYING_SETTINGS = {
     "model": ("model", "parameters", "n_layer", "n_head", "n_embd", "block_size"),
     "tokenizer": ("tokenizer", "vocabulary_size"),
@@ -45,7 +45,7 @@ def time_to_loss(times: Sequence[float], losses: Sequence[float], loss: float) -
     return None
 
 
-def target_loss(baseline: Finished) -> float | None:
+def get_target_loss(baseline: Finished) -> float | None:
     """Return the last validation loss of a run's training; None if it diverged or was not validated."""
     losses = [line["val_loss"] for line in baseline.metrics if "val_loss" in line]
     loss: float | None = losses[-1] if losses else baseline.get("val_loss")
@@ -53,82 +53,89 @@ def target_loss(baseline: Finished) -> float | None:
 
 
 def compare(runs: Sequence[Finished | Method]) -> None:
-    """Put ``seconds_to_baseline_loss`` into each summary. The baseline comes first; seeds are paired."""
+    """Add ``seconds_to_baseline_loss`` to each summary. The baseline comes first; seeds are paired."""
     methods = as_methods(runs)
     for method in methods:
         for baseline, run in zip(methods[0].runs, method.runs, strict=False):
-            target, curve = target_loss(baseline), run.points("seconds", "val_loss")
+            target, curve = get_target_loss(baseline), run.get_points("seconds", "val_loss")
             run.summary[TIME_TO_LOSS] = None if target is None else time_to_loss(*curve, target)
 
 
-def loss_gap(method: Method, baseline: Method) -> float | None:
-    """Return the final loss above the baseline's, as a share of it; None if one is missing or not finite."""
+def compute_loss_gap(method: Method, baseline: Method) -> float | None:
+    """Return the final loss's relative excess over the baseline's; None if one is missing or not finite."""
     loss, target = method.mean("val_loss"), baseline.mean("val_loss")
     return None if loss is None or not target else loss / target - 1
 
 
-def is_level(method: Method, baseline: Method) -> bool:
-    """Return whether the gap is within `LEVEL`, or its sign depends on the seed."""
-    gap, gaps = loss_gap(method, baseline), _gaps_by_seed(method, baseline)
+def ties_with_baseline(method: Method, baseline: Method) -> bool:
+    """Return whether a method's loss ties with the baseline's, within `LEVEL` or the seeds' scatter."""
+    gap, gaps = compute_loss_gap(method, baseline), _compute_gaps_by_seed(method, baseline)
     return gap is not None and (abs(gap) <= LEVEL or min(gaps) < 0 < max(gaps))
 
 
-def _gaps_by_seed(method: Method, baseline: Method) -> list[float]:
+def _compute_gaps_by_seed(method: Method, baseline: Method) -> list[float]:
     pairs = zip(method.values("val_loss"), baseline.values("val_loss"), strict=False)
     return [loss / target - 1 for loss, target in pairs if target]
 
 
 def verdict(runs: Sequence[Finished | Method]) -> list[str]:
-    """Compare the final loss and the time of each method with the baseline's; the best method comes first.
+    """Return one sentence per method that compares its loss and time with the baseline's, best first.
 
-    Only finished runs are compared. Midway a long schedule passes a short one's final loss early, which would
-    flatter it.
+    Only final losses are compared: a long schedule passes a short one's final loss early, which would flatter
+    it.
     """
     baseline, *others = as_methods(runs)
 
-    def rank(method: Method) -> tuple[float, float]:
-        gap = 0 if is_level(method, baseline) else loss_gap(method, baseline)
+    def sort_key(method: Method) -> tuple[float, float]:
+        gap = 0 if ties_with_baseline(method, baseline) else compute_loss_gap(method, baseline)
         return math.inf if gap is None else gap, method.mean("seconds") or 0
 
     trained = [method for method in others if method.runs[0].trained]
-    return [f"{method.label} {_outcome(method, baseline)}" for method in sorted(trained, key=rank)]
+    return [
+        f"{method.label} {_describe_outcome(method, baseline)}" for method in sorted(trained, key=sort_key)
+    ]
 
 
-def duration(seconds: float) -> str:
-    """Format a training time."""
+def format_duration(seconds: float) -> str:
+    """Format a training time in seconds."""
     return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:,.0f} s"
 
 
-def _outcome(method: Method, baseline: Method) -> str:
-    name, gap = baseline.label, loss_gap(method, baseline)
+def _describe_outcome(method: Method, baseline: Method) -> str:
+    """Describe a method's final loss and time relative to the baseline's."""
+    name, gap = baseline.label, compute_loss_gap(method, baseline)
     if gap is None:
         return f"cannot be compared with {name}: a loss is not finite, or was not measured"
-    if not is_level(method, baseline):
+    if not ties_with_baseline(method, baseline):
         quality = f"{100 * abs(gap):.1f} % {'above' if gap > 0 else 'below'} {name}'s loss"
     elif abs(gap) <= LEVEL:
         quality = f"level with {name} ({100 * gap:+.2f} % in loss)"
     else:
-        gaps = _gaps_by_seed(method, baseline)
+        gaps = _compute_gaps_by_seed(method, baseline)
         spread = f"{100 * min(gaps):+.1f} to {100 * max(gaps):+.1f} % in loss"
         quality = f"level with {name} within the scatter of {len(gaps)} seeds ({spread})"
-    return f"ends {quality}{_cost(method, baseline)}"
+    return f"ends {quality}{_describe_cost(method, baseline)}"
 
 
-def _cost(method: Method, baseline: Method) -> str:
+def _describe_cost(method: Method, baseline: Method) -> str:
     """Describe the time, and the steps where they differ from the baseline's."""
     seconds, base_seconds = method.mean("seconds"), baseline.mean("seconds")
     steps, base_steps = method.mean("steps"), baseline.mean("steps")
     text = ""
     if seconds and base_seconds:
         same = math.isclose(seconds, base_seconds, rel_tol=_SAME_TIME)
-        text = " in the same time" if same else f" in {duration(seconds)} instead of {duration(base_seconds)}"
+        text = (
+            " in the same time"
+            if same
+            else f" in {format_duration(seconds)} instead of {format_duration(base_seconds)}"
+        )
     if steps and base_steps and steps != base_steps:
         text += f", with {steps:,.0f} steps instead of {base_steps:,.0f}"
     return text
 
 
-def similar_cluster(baseline: Method, bits_per_second: float) -> str | None:
-    """Say on which real link GPT-2 124M would spend the same share of a DDP step on its transfer.
+def describe_similar_cluster(baseline: Method, bits_per_second: float) -> str | None:
+    """Describe the real link on which GPT-2 124M would spend the same share of a step communicating.
 
     Returns:
         None unless the baseline is plain All-Reduce, and both the link and computing matter in its step.
@@ -148,7 +155,7 @@ def similar_cluster(baseline: Method, bits_per_second: float) -> str | None:
     )
 
 
-def mismatches(baseline: Finished, run: Finished) -> list[str]:
+def list_mismatches(baseline: Finished, run: Finished) -> list[str]:
     """Return a warning for each of task, model, tokenizer and data in which two runs differ."""
     start = f"{run.label} and {baseline.label} differ in"
     if run.task != baseline.task:
@@ -167,15 +174,15 @@ def mismatches(baseline: Finished, run: Finished) -> list[str]:
 
 
 def add_transfer_time(run: Finished, bits_per_second: float) -> None:
-    """Estimate a loopback run's times on a slow link: add the time that its counted bytes would take."""
+    """Estimate a loopback run's times on a slow link, by adding the transfer time of its bytes."""
 
-    def transfer(line: dict[str, Any]) -> float:
+    def transfer_seconds(line: dict[str, Any]) -> float:
         return 8 * float(line["sent_bytes"]) / bits_per_second
 
     if not run.trained:
         return
     run.summary["measured_seconds"] = run.summary["seconds"]
     for line in (run.summary, *run.metrics):
-        line["seconds"] += transfer(line)
-    run.summary["step_seconds"] += transfer(run.summary) / run.summary["steps"]
+        line["seconds"] += transfer_seconds(line)
+    run.summary["step_seconds"] += transfer_seconds(run.summary) / run.summary["steps"]
     run.summary.update(waited_seconds=None, tokens_per_second=None)  # they describe loopback

@@ -33,7 +33,7 @@ _RESERVED = {
 
 @dataclass(frozen=True)
 class Job:
-    """One run: a variant with one seed. ``flags`` override the recipe; a tuple is any number of values."""
+    """One run: a variant with one seed. ``flags`` override the recipe; a tuple holds several values."""
 
     variant: str
     folder: Path
@@ -45,11 +45,11 @@ class Experiment:
     """Variants trained on one task with the same seeds; the first variant is the baseline.
 
     Attributes:
-        workers: over all hosts. On a single host each worker is treated as a host of its own.
+        workers: the total over all hosts. On a single host each worker is treated as a host of its own.
         link: the rate of each worker's emulated link, or ``"none"``.
         recipe: a file that replaces the size's recipe.
-        flags: for the script in all runs.
-        variant_flags: for the script in the runs of one variant.
+        flags: script flags for all runs.
+        variant_flags: script flags for the runs of one variant, by its name.
         seconds: the training time of every run; None gives all the same steps instead.
     """
 
@@ -119,17 +119,17 @@ class Experiment:
 
     @property
     def defaults(self) -> catalog.Size:
-        """The catalog's entry for this task and size."""
+        """The catalog's defaults for this task and size."""
         return catalog.TASKS[self.task].sizes[self.size]
 
     @property
     def recipe_file(self) -> Path:
-        """The recipe of all runs."""
+        """The recipe file that all runs use."""
         return self.recipe or catalog.find("scripts", f"recipes/{self.defaults.recipe}")
 
     @cached_property
     def recipe_values(self) -> dict[str, Any]:
-        """The recipe's content."""
+        """The settings in the recipe file."""
         from hf_decentral.config.launch_file import read_launch_file  # imports torch
 
         return read_launch_file(self.recipe_file, "--recipe")
@@ -148,11 +148,12 @@ class Experiment:
             for name in self.variants:
                 folder = re.sub(r"[^\w.]", "_", name) + (f"-seed{seed}" if number else "")
                 if number == 0 or catalog.variant(name).trains:
-                    flags = {**self._flags(name), **limit, "seed": seed}
+                    flags = {**self._merge_flags(name), **limit, "seed": seed}
                     jobs.append(Job(name, self.output_dir / folder, flags))
         return jobs
 
-    def _flags(self, name: str) -> dict[str, Any]:
+    def _merge_flags(self, name: str) -> dict[str, Any]:
+        """Return a variant's script flags: the size's defaults, then the user's and the variant's."""
         variant = catalog.variant(name)
         flags = {**self.flags, **variant.flags, **self.variant_flags.get(name, {})}
         if self.recipe is None:
@@ -161,7 +162,7 @@ class Experiment:
         return {**flags, "topology": variant.topology, "averaging": variant.averaging}
 
     def script_command(self, job: Job) -> list[str]:
-        """Return the script and its arguments, to be put behind a launcher."""
+        """Return the script and its arguments, to be appended to a launcher's command."""
         command = [str(catalog.find("scripts", catalog.TASKS[self.task].script))]
         for name, value in {"recipe": self.recipe_file, **job.flags, "output_dir": job.folder}.items():
             command += [f"--{name}", *value] if isinstance(value, tuple) else [f"--{name}={value}"]

@@ -1,4 +1,4 @@
-"""Short descriptions of a run's model, tokenizer and data; runs are comparable where these are equal.
+"""Short descriptions of a run's model, tokenizer and data; runs are comparable if these are equal.
 
 Tokenizers and data are described by content, so the same files under another path compare equal.
 """

@@ -38,7 +38,7 @@ run() {
 }"""
 
 
-def _accelerate(config: str, workers: int) -> list[str]:
+def _build_accelerate_command(config: str, workers: int) -> list[str]:
     return [
         *(sys.executable, "-m", "accelerate.commands.launch"),
         *("--config_file", str(find("accelerate_configs", config)), "--num_processes", str(workers)),
@@ -61,9 +61,10 @@ def cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts: int) 
     ]
     # One port per run: a host that is ahead must not join the run that is still ending.
     for port, command in enumerate(commands, _FIRST_PORT):
+        launcher = [*_build_env_prefix(), *_build_accelerate_command("several_hosts.yaml", workers)]
         lines += [
             "",
-            f"run {shlex.join([*_clean_env(), *_accelerate('several_hosts.yaml', workers)])} \\",
+            f"run {shlex.join(launcher)} \\",
             f'  --num_machines {hosts} --machine_rank "$MACHINE_RANK" \\',
             f'  --main_process_ip "$MASTER_ADDR" --main_process_port {port} \\',
             f"  {shlex.join(command)}",
@@ -71,12 +72,12 @@ def cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts: int) 
     return "\n".join(lines) + "\n"
 
 
-def _clean_env() -> list[str]:
-    """An ``env`` prefix without the caller's settings, which would change a run unrecorded."""
+def _build_env_prefix() -> list[str]:
+    """Return an ``env`` prefix that unsets ``DECENTRAL_*`` variables, which would silently alter a run."""
     return ["env", *(f"--unset={name}" for name in os.environ if name.startswith("DECENTRAL_"))]
 
 
-def emulate(stack: ExitStack, link: str, workers: int) -> Namespaces:
+def emulate_hosts(stack: ExitStack, link: str, workers: int) -> Namespaces:
     """Create one emulated host per worker until the stack closes: as root, or else in a user namespace.
 
     Raises:
@@ -89,7 +90,7 @@ def emulate(stack: ExitStack, link: str, workers: int) -> Namespaces:
 
 @dataclass(frozen=True)
 class LocalLauncher:
-    """Runs on this machine, with each worker treated as a host of its own."""
+    """Launches runs on this machine, treating each worker as a separate host."""
 
     workers: int
     gpus: bool = False
@@ -98,14 +99,14 @@ class LocalLauncher:
 
     @property
     def platform(self) -> str:
-        """The devices and the network, in words."""
+        """A description of the devices and the network."""
         if self.emulated is not None:
             return f"CPUs with an emulated network of {self.emulated.rates[0]}"
         return f"the {'GPUs' if self.gpus else 'CPUs'} of one machine"
 
     def command(self, script: Sequence[str]) -> list[str]:
         """Return the command of a run; on emulated hosts, that of each worker."""
-        prefix = [*_clean_env(), f"DECENTRAL_HOSTS={','.join('1' * self.workers)}"]
+        prefix = [*_build_env_prefix(), f"DECENTRAL_HOSTS={','.join('1' * self.workers)}"]
         if not self.save_on_signal:
             prefix.append("HF_DECENTRAL_SAVE_ON_SIGNAL=0")
         if not self.gpus:
@@ -114,7 +115,7 @@ class LocalLauncher:
             return [*prefix, "HF_HUB_OFFLINE=1", sys.executable, *script]
         if self.workers == 1:
             return [*prefix, sys.executable, *script]
-        return [*prefix, *_accelerate("decentralized_aer.yaml", self.workers), *script]
+        return [*prefix, *_build_accelerate_command("decentralized_aer.yaml", self.workers), *script]
 
     def run(self, script: Sequence[str], log: Path) -> None:
         """Run a script to its end, and append its output to a log.
@@ -132,15 +133,16 @@ class LocalLauncher:
                 self.emulated, 1, ["sh", "-c", 'exec "$@" >>"$0" 2>&1', str(log), *self.command(script)]
             )
         except LaunchError as error:
-            raise _failure(str(error).splitlines()[0].rstrip(".").lower(), log, start) from error
+            raise _make_launch_error(str(error).splitlines()[0].rstrip(".").lower(), log, start) from error
 
 
 def prepare(script: Sequence[str], log: Path) -> None:
-    """Let a script check its flags and fill the cache with its model and data, without training."""
-    _run_logged([*_clean_env(), sys.executable, *script, "--prepare_only"], log)
+    """Run a script with ``--prepare_only``, so that it checks its flags and caches its model and data."""
+    _run_logged([*_build_env_prefix(), sys.executable, *script, "--prepare_only"], log)
 
 
 def _run_logged(command: Sequence[str], log: Path) -> None:
+    """Run a command and append its output to a log; raise LaunchError if it fails."""
     with log.open("ab") as stream:
         start = stream.tell()
         # In a session of its own, so that Ctrl-C reaches only this process, which then stops the launcher.
@@ -152,10 +154,10 @@ def _run_logged(command: Sequence[str], log: Path) -> None:
         finally:
             launch.end([process])
     if code:
-        raise _failure(f"exit code {code}", log, start)
+        raise _make_launch_error(f"exit code {code}", log, start)
 
 
-def _failure(cause: str, log: Path, start: int) -> LaunchError:
+def _make_launch_error(cause: str, log: Path, start: int) -> LaunchError:
     """Return an error that quotes the log; what precedes byte ``start`` is from earlier attempts."""
     lines = log.read_bytes()[start:].decode(errors="replace").splitlines()
     # The launcher's own traceback follows the workers' output, and names no cause.

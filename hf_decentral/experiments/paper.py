@@ -19,7 +19,7 @@ _SIZE_SETTINGS = ("n_layer", "n_embd", "steps")
 
 
 class Figure(NamedTuple):
-    """A published number; ``metric`` is its key in summary.json, and ``sd`` one standard deviation."""
+    """A published result; ``metric`` is its key in summary.json, and ``sd`` one standard deviation."""
 
     topology: str
     optim: str
@@ -30,11 +30,11 @@ class Figure(NamedTuple):
 
 @dataclass(frozen=True)
 class Published:
-    """One experiment of the paper.
+    """The setup and results of one experiment in the paper.
 
     Attributes:
         dataset: a part of the dataset's name.
-        settings: their values of our settings.
+        settings: the paper's values, by our setting names.
         step_tokens: tokens per step over all workers.
         caveat: differences that no setting shows.
     """
@@ -85,7 +85,7 @@ PUBLISHED = {
 }
 
 
-def matching(methods: Sequence[Method]) -> list[tuple[Method, Figure]]:
+def match_figures(methods: Sequence[Method]) -> list[tuple[Method, Figure]]:
     """Pair each published figure with our method of the same topology and optimizer, if there is one.
 
     Times are paired only with a run of the paper's size and length.
@@ -96,7 +96,7 @@ def matching(methods: Sequence[Method]) -> list[tuple[Method, Figure]]:
         for method in methods
         if (run := method.runs[0]).trained
         and run.communication == figure.topology
-        and _family(str(run.get("optim"))) == _family(figure.optim)
+        and _get_optimizer_family(str(run.get("optim"))) == _get_optimizer_family(figure.optim)
         and (figure.metric != "seconds" or _has_paper_size(run))
     ]
 
@@ -106,13 +106,13 @@ def _has_paper_size(run: Finished) -> bool:
     return all(run.get(key) == settings.get(key) for key in _SIZE_SETTINGS)
 
 
-def _family(optim: str) -> str:
-    """``adam`` for adam, adamw and adamw_torch."""
+def _get_optimizer_family(optim: str) -> str:
+    """Return an optimizer's base name, such as ``adam`` for adam, adamw and adamw_torch."""
     return optim.partition("_")[0].removesuffix("w")
 
 
-def differences(run: Finished) -> list[str]:
-    """List what a run does differently from the paper."""
+def list_differences(run: Finished) -> list[str]:
+    """List the ways in which a run's setup differs from the paper's."""
     published = PUBLISHED[run.task]
     data = run.get("dataset") or run.get("dataset_name") or run.get("train_file") or "the bundled sample"
     found = [] if published.dataset in data.lower() else [f"data: {data} (paper: {published.dataset})"]

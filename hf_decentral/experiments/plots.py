@@ -1,4 +1,4 @@
-"""The plot of a comparison: validation loss over time, beside loss over tokens or the translation scores."""
+"""Plot a comparison: validation loss over time, next to loss over tokens or the translation scores."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral import pictures
-from hf_decentral.experiments.compare import duration, target_loss, verdict
+from hf_decentral.experiments.compare import format_duration, get_target_loss, verdict
 from hf_decentral.experiments.results import Finished, Method, as_methods
-from hf_decentral.experiments.tables import ROWS, cell
+from hf_decentral.experiments.tables import ROWS, format_cell
 
 Style = dict[str, str]
 
@@ -19,31 +19,31 @@ def plot(runs: Sequence[Finished | Method], path: Path, about: str = "", compute
     """Draw compared runs, one curve per seed, with the result as the title.
 
     Args:
-        runs: as :func:`hf_decentral.experiments.compare.compare` left them.
-        path: the picture.
-        about: what the runs have in common, for the title.
+        runs: runs that were passed through :func:`hf_decentral.experiments.compare.compare`.
+        path: the image file to write.
+        about: the shared setup, shown as a caption.
         computed: whether to mark the times as not measured.
 
     Raises:
         SettingsError: matplotlib is not installed, or the file cannot be written.
     """
     methods = as_methods(runs)
-    styles = _styles(methods)
+    styles = _choose_styles(methods)
     scores = [key for key in ("bleu", "meteor") if any(method.values(key) for method in methods)]
     figure = pictures.figure(12, 5.6 if scores else 5.2)
     axes = figure.subplot_mosaic([["seconds", key] for key in scores or ["tokens"]], width_ratios=(2, 1))
     by_seconds = axes["seconds"]
-    lines = _curves(by_seconds, "seconds", methods, styles)
+    lines = _draw_curves(by_seconds, "seconds", methods, styles)
     for run in methods[0].runs:
-        if (target := target_loss(run)) is not None:
+        if (target := get_target_loss(run)) is not None:
             by_seconds.axhline(target, color=styles[0]["color"], linewidth=0.8, linestyle=":")
     xlabel = "seconds of training" + (" (computed)" if computed else "")
     by_seconds.set(xlabel=xlabel, ylabel="validation loss", xlim=(0, 1.04 * by_seconds.get_xlim()[1]))
     pictures.label_ends(by_seconds, lines, size=10)
     for key in scores:
-        _bars(axes[key], key, methods, styles)
+        _draw_bars(axes[key], key, methods, styles)
     if not scores:
-        _curves(axes["tokens"], "tokens", methods, styles)
+        _draw_curves(axes["tokens"], "tokens", methods, styles)
         by_seconds.set(title="loss over time")
         axes["tokens"].set(xlabel="tokens", title="loss per token")
         axes["tokens"].ticklabel_format(axis="x", style="sci", scilimits=(0, 5))
@@ -52,8 +52,8 @@ def plot(runs: Sequence[Finished | Method], path: Path, about: str = "", compute
     pictures.save(figure, path)
 
 
-def _styles(methods: Sequence[Method]) -> list[Style]:
-    """Colour by topology and averaging; methods that share both differ in line style."""
+def _choose_styles(methods: Sequence[Method]) -> list[Style]:
+    """Return each method's colour, by topology and averaging, and a line style for equal colours."""
     names = [method.runs[0].communication if method.runs[0].trained else "untouched" for method in methods]
     colours = pictures.colours(names)
     return [
@@ -62,33 +62,34 @@ def _styles(methods: Sequence[Method]) -> list[Style]:
     ]
 
 
-def _curves(axes: Any, x: str, methods: Sequence[Method], styles: Sequence[Style]) -> list[Any]:
+def _draw_curves(axes: Any, x: str, methods: Sequence[Method], styles: Sequence[Style]) -> list[Any]:
     """Draw every run's validation loss; return the line of each method's first seed."""
     first_lines = []
     for method, style in zip(methods, styles, strict=True):
         for number, run in enumerate(method.runs):
             logged = run if run.metrics else run._replace(metrics=[run.summary])
-            points = logged.points(x, "val_loss")
+            points = logged.get_points(x, "val_loss")
             (line,) = axes.plot(
-                *points, marker=".", label=_label(method), alpha=0.4 if number else 1, **style
+                *points, marker=".", label=_format_label(method), alpha=0.4 if number else 1, **style
             )
             if number == 0:
                 first_lines.append(line)
     return first_lines
 
 
-def _label(method: Method) -> str:
-    """Name a curve, with its final loss and time."""
+def _format_label(method: Method) -> str:
+    """Return a curve's label: the method with its final loss and time."""
     loss, seconds = method.mean("val_loss"), method.mean("seconds")
     if loss is None or not seconds or not method.runs[0].trained:
         return method.label
-    return f"{method.label}: {loss:.3f} in {duration(seconds)}"
+    return f"{method.label}: {loss:.3f} in {format_duration(seconds)}"
 
 
-def _bars(axes: Any, key: str, methods: Sequence[Method], styles: Sequence[Style]) -> None:
+def _draw_bars(axes: Any, key: str, methods: Sequence[Method], styles: Sequence[Style]) -> None:
+    """Draw one bar per method for a translation score."""
     for place, (method, style) in enumerate(zip(methods, styles, strict=True)):
         bar = axes.barh(place, method.mean(key) or 0, xerr=method.sd(key), color=style["color"])
-        axes.bar_label(bar, [cell(method, key)], padding=3, fontsize=8)
+        axes.bar_label(bar, [format_cell(method, key)], padding=3, fontsize=8)
     axes.set_yticks(range(len(methods)), [method.label for method in methods], fontsize=9, parse_math=False)
     axes.invert_yaxis()
     axes.set(title=ROWS[key].heading, xlim=(0, 1.5 * axes.get_xlim()[1]))

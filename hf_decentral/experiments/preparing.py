@@ -27,7 +27,7 @@ _REPORT_SECONDS = 60.0
 
 @contextmanager
 def preparing(timeout: float) -> Iterator[None]:
-    """Leave this block only when every process has finished it. The block must contain no collective.
+    """Wait at the end of this block until every process has finished it. It must contain no collective.
 
     Args:
         timeout: seconds without a heartbeat after which a process counts as lost.
@@ -38,17 +38,17 @@ def preparing(timeout: float) -> Iterator[None]:
     if not dist.is_available() or not dist.is_initialized():
         yield
         return
-    store, rank, done = _fresh_store(), str(dist.get_rank()), threading.Event()
+    store, rank, done = _create_store(), str(dist.get_rank()), threading.Event()
 
-    def beat() -> None:
+    def send_heartbeats() -> None:
         with suppress(RuntimeError):  # a lost store is reported by the wait below
             for count in itertools.count():
                 store.set(rank, str(count))
                 if done.wait(min(5.0, timeout / 10)):
                     return
 
-    heart = threading.Thread(target=beat, daemon=True)
-    heart.start()
+    heartbeat = threading.Thread(target=send_heartbeats, daemon=True)
+    heartbeat.start()
     outcome = _READY
     try:
         yield
@@ -57,35 +57,36 @@ def preparing(timeout: float) -> Iterator[None]:
         raise
     finally:
         done.set()
-        heart.join()
+        heartbeat.join()
         with suppress(RuntimeError):
             store.set(rank, outcome)
-    _wait(store, timeout)
+    _wait_for_ranks(store, timeout)
 
 
-def _fresh_store() -> Store:
-    """Return a part of the store without keys of an earlier block, or of a run before a restart."""
+def _create_store() -> Store:
+    """Return an unused namespace of the store, free of keys from earlier blocks or restarts."""
     prefix = f"hf_decentral/preparing/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
     store = dist.distributed_c10d._get_default_store()
     block = store.add(f"{prefix}/blocks of {dist.get_rank()}", 1)
     return PrefixStore(f"{prefix}/{block}", store)
 
 
-def _wait(store: Store, timeout: float) -> None:
+def _wait_for_ranks(store: Store, timeout: float) -> None:
+    """Wait until all ranks are ready; raise PeerLost if one fails or stops sending heartbeats."""
     began = reported = time.monotonic()
     pending = dict.fromkeys(range(dist.get_world_size()), ("", began))  # last heartbeat, and when it was new
     while True:
         now = time.monotonic()
         for rank, (last, since) in list(pending.items()):
-            state = _read(store, rank)
+            state = _read_status(store, rank)
             if state == _READY:
                 del pending[rank]
             elif state.startswith(_FAILED):
-                raise _lost(rank, state)
+                raise _make_lost_error(rank, state)
             elif state != last:
                 pending[rank] = state, now
             elif now - since > timeout:
-                raise _lost(rank, f"sent no heartbeat for {timeout:g} s")
+                raise _make_lost_error(rank, f"sent no heartbeat for {timeout:g} s")
         if not pending:
             return
         if now - reported > _REPORT_SECONDS and os.environ.get("LOCAL_RANK", "0") == "0":
@@ -94,16 +95,16 @@ def _wait(store: Store, timeout: float) -> None:
         time.sleep(min(1.0, timeout / 10, 0.01 + (now - began) / 10))
 
 
-def _read(store: Store, rank: int) -> str:
+def _read_status(store: Store, rank: int) -> str:
     try:
         return store.get(str(rank)).decode() if store.check([str(rank)]) else ""
     except RuntimeError as error:
-        raise _lost(0, "or its launcher closed the connection") from error
+        raise _make_lost_error(0, "or its launcher closed the connection") from error
 
 
-def _lost(rank: int, what: str) -> PeerLost:
+def _make_lost_error(rank: int, problem: str) -> PeerLost:
     return PeerLost(
-        f"while the data was prepared, worker {rank} {what}",
+        f"while the data was prepared, worker {rank} {problem}",
         "every worker loads its data before training starts",
         "read that worker's log; --prepare_only on its host repeats this part alone",
         (rank,),

@@ -40,7 +40,7 @@ class _Flag(NamedTuple):
     annotation: str  # of the field; the action does not tell whether it also takes a list or a dict
 
 
-class _Help(ArgumentDefaultsHelpFormatter):
+class _HelpFormatter(ArgumentDefaultsHelpFormatter):
     """Shows the defaults, except None: such a flag's text says what happens without it."""
 
     def _get_help_string(self, action: Action) -> str | None:
@@ -48,7 +48,7 @@ class _Help(ArgumentDefaultsHelpFormatter):
 
 
 def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
-    """Parse flags into a dataclass, one for each field; they win over the file of ``--recipe``.
+    """Parse the command line into a dataclass with one field per flag; flags override ``--recipe``.
 
     Raises:
         SettingsError: an unknown flag, an unreadable recipe, or a recipe value that its flag would refuse.
@@ -57,7 +57,7 @@ def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
 
     parser: Any = HfArgumentParser(
         kind,  # type: ignore[arg-type]
-        description=description, allow_abbrev=False, formatter_class=_Help,
+        description=description, allow_abbrev=False, formatter_class=_HelpFormatter,
     )  # fmt: skip
     arguments = [*_read_stored_flags(), *arguments]
     given, unknown = parser.parse_known_args(arguments)
@@ -74,7 +74,7 @@ def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
             for field in fields(kind)  # type: ignore[arg-type]
             if field.init
         }
-        common, baseline = _read(Path(given.recipe).expanduser(), known)
+        common, baseline = _read_recipe(Path(given.recipe).expanduser(), known)
         given = parser.parse_args(arguments, Namespace(**common))
         if baseline and _uses_allreduce(kind, given):
             given = parser.parse_args(arguments, Namespace(**common | baseline))
@@ -82,7 +82,7 @@ def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
 
 
 def at_least(settings: object, smallest: int, names: Sequence[str]) -> None:
-    """Refuse numbers that are too small; flags that were left out are None and pass."""
+    """Raise if one of the named settings is below ``smallest``; None is accepted."""
     for name in names:
         value = getattr(settings, name)
         if value is not None and not value >= smallest:
@@ -102,7 +102,7 @@ def _read_stored_flags() -> list[str]:
 
 
 def _uses_allreduce(kind: type, given: Any) -> bool:
-    """Whether flags, recipe, environment and launch file together select All-Reduce."""
+    """Return whether flags, recipe, environment and launch file together select All-Reduce."""
     if hasattr(kind, "set_optimizer"):  # a Trainer's default topology depends on its optimizer
         from hf_decentral.trainer.arguments import resolve_arguments  # heavy
 
@@ -110,21 +110,21 @@ def _uses_allreduce(kind: type, given: Any) -> bool:
     return resolve_settings(read_flags(given)).topology == ALLREDUCE
 
 
-def _read(path: Path, flags: Mapping[str, _Flag]) -> tuple[dict[str, Any], dict[str, Any]]:
+def _read_recipe(path: Path, flags: Mapping[str, _Flag]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the recipe's values for every run, and those for All-Reduce."""
     try:
         root = read_config_nodes(path)
     except ValueError as error:
-        raise _unusable(path, str(error)) from error
+        raise _make_recipe_error(path, str(error)) from error
     try:
-        common = _entries(root, path)
-        baseline = _entries(common.pop(ALLREDUCE), path) if ALLREDUCE in common else {}
-        return _values(common, flags, path), _values(baseline, flags, path)
+        common = _get_entries(root, path)
+        baseline = _get_entries(common.pop(ALLREDUCE), path) if ALLREDUCE in common else {}
+        return _convert_entries(common, flags, path), _convert_entries(baseline, flags, path)
     except yaml.YAMLError as error:  # an unknown tag, or a merge of something other than mappings
-        raise _unusable(path, f"no valid YAML: {error}") from error
+        raise _make_recipe_error(path, f"no valid YAML: {error}") from error
 
 
-def _unusable(path: Path, problem: str) -> SettingsError:
+def _make_recipe_error(path: Path, problem: str) -> SettingsError:
     return SettingsError(
         f"{path} (named by --recipe) cannot be used: {problem}",
         "expected a YAML or JSON file in UTF-8 with one `name: value` for each flag that it sets",
@@ -132,17 +132,20 @@ def _unusable(path: Path, problem: str) -> SettingsError:
     )
 
 
-def _entries(node: yaml.Node, path: Path) -> dict[str, yaml.Node]:
+def _get_entries(node: yaml.Node, path: Path) -> dict[str, yaml.Node]:
     """Return a mapping's unconverted values by name."""
     if node.tag == f"{_TAG}null":
         return {}
     if not isinstance(node, yaml.MappingNode):
-        raise _unusable(path, f"line {node.start_mark.line + 1} is not of the form `name: value`")
+        raise _make_recipe_error(path, f"line {node.start_mark.line + 1} is not of the form `name: value`")
     ConfigLoader("").flatten_mapping(node)
     return {str(key.value).lstrip("-").replace("-", "_"): value for key, value in node.value}
 
 
-def _values(nodes: Mapping[str, yaml.Node], flags: Mapping[str, _Flag], path: Path) -> dict[str, Any]:
+def _convert_entries(
+    nodes: Mapping[str, yaml.Node], flags: Mapping[str, _Flag], path: Path
+) -> dict[str, Any]:
+    """Convert a recipe's entries to the types of their flags; raise on an unknown name or a bad value."""
     values = {}
     for name, node in nodes.items():
         if name not in flags:
@@ -150,18 +153,19 @@ def _values(nodes: Mapping[str, yaml.Node], flags: Mapping[str, _Flag], path: Pa
         if node.tag == f"{_TAG}null" and not node.value:
             logger.warning("%s gives no value for %s; the default is used", path, name)
         try:
-            values[name] = _value(node, flags[name])
+            values[name] = _convert_node(node, flags[name])
         except (ValueError, TypeError, ArgumentTypeError) as error:
             shown = repr(node.value) if isinstance(node, yaml.ScalarNode) else "a list or a mapping"
             raise SettingsError(
                 f"{path}, line {node.start_mark.line + 1}: {name} is {shown}",
-                f"expected {_expected(flags[name].action)}, as for --{name}",
+                f"expected {_describe_expected(flags[name].action)}, as for --{name}",
                 "correct the value, or delete the line for the default",
             ) from error
     return values
 
 
-def _value(node: yaml.Node, flag: _Flag) -> Any:
+def _convert_node(node: yaml.Node, flag: _Flag) -> Any:
+    """Convert one YAML node as its flag would convert the same text."""
     action = flag.action
     if node.tag == f"{_TAG}null":
         return action.default
@@ -169,12 +173,12 @@ def _value(node: yaml.Node, flag: _Flag) -> Any:
         # The Trainer's resume_from_checkpoint is declared as text, but takes true and false too.
         if node.tag == f"{_TAG}bool" and (action.const is True or action.dest == "resume_from_checkpoint"):
             return ConfigLoader("").construct_document(node)
-        value = _convert(node.value, action)
+        value = _convert_text(node.value, action)
         return [value] if action.nargs == "+" else value
     is_list = isinstance(node, yaml.SequenceNode)
     if is_list and all(isinstance(item, yaml.ScalarNode) for item in node.value):
         if "list" in flag.annotation:
-            return [_convert(item.value, action) for item in node.value]
+            return [_convert_text(item.value, action) for item in node.value]
         if action.dest in _COMMA_SEPARATED:
             return ",".join(item.value for item in node.value)
     if not is_list and "dict" in flag.annotation:
@@ -182,7 +186,7 @@ def _value(node: yaml.Node, flag: _Flag) -> Any:
     raise TypeError("the flag takes a single value")
 
 
-def _convert(text: str, action: Action) -> Any:
+def _convert_text(text: str, action: Action) -> Any:
     if action.type is int and re.search(r"[eE]|\.0$", text) and float(text).is_integer():
         return int(float(text))  # 6e5 or 10.0, but not 10.000, which may mean ten thousand
     value = action.type(text) if callable(action.type) else text
@@ -191,7 +195,8 @@ def _convert(text: str, action: Action) -> Any:
     return value
 
 
-def _expected(action: Action) -> str:
+def _describe_expected(action: Action) -> str:
+    """Describe the values that a flag accepts."""
     if action.choices:
         return f"one of {', '.join(map(str, action.choices))}"
     kinds: dict[Any, str] = {int: "a whole number", float: "a number"}

@@ -1,4 +1,4 @@
-"""Turn run folders into a comparison, and print, draw and save it."""
+"""Build a comparison from run folders, and print, plot or serialize it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,13 @@ from rich.console import Console
 
 from hf_decentral.errors import DataError
 from hf_decentral.experiments import paper, plots, tables
-from hf_decentral.experiments.compare import add_transfer_time, compare, mismatches, similar_cluster, verdict
+from hf_decentral.experiments.compare import (
+    add_transfer_time,
+    compare,
+    describe_similar_cluster,
+    list_mismatches,
+    verdict,
+)
 from hf_decentral.experiments.results import Method, read_run
 from hf_decentral.experiments.significance import RESAMPLES, add_p_values
 from hf_decentral.files import write_json
@@ -26,13 +32,13 @@ Group = tuple[str, Sequence[Path]]
 
 @dataclass
 class Comparison:
-    """Compared methods, the baseline first.
+    """The results of several methods on one task, with the baseline first.
 
     Attributes:
         mismatches: differences in model, tokenizer or data.
-        notes: why something is missing.
+        notes: the reasons why a metric or test is missing.
         computed_link: the link for which times were computed from bytes; None if they are measured.
-        about: what the runs have in common.
+        about: the setup that all runs share.
         with_paper: whether the published figures are shown.
         link: the emulated or assumed rate of each worker's link.
     """
@@ -47,9 +53,9 @@ class Comparison:
 
     @property
     def similar_cluster(self) -> str | None:
-        """The real cluster that the link resembles, as a sentence."""
+        """A sentence that names the real cluster which this link resembles."""
         rate = bits_per_second(self.link)
-        return similar_cluster(self.methods[0], rate) if rate else None
+        return describe_similar_cluster(self.methods[0], rate) if rate else None
 
     def show(self, console: Console) -> None:
         """Print tables, conclusions and warnings."""
@@ -68,9 +74,9 @@ class Comparison:
         lines += [f"Warning: {text}, so they are not a comparison of methods" for text in self.mismatches]
         for line in (*lines, *(f"Note: {note}" for note in self.notes)):
             console.out(f"{line}.", highlight=False)
-        if self.with_paper and paper.matching(self.methods):
-            console.print(tables.paper_table(self.methods, computed))
-            differences = paper.differences(self.methods[0].runs[0])
+        if self.with_paper and paper.match_figures(self.methods):
+            console.print(tables.build_paper_table(self.methods, computed))
+            differences = paper.list_differences(self.methods[0].runs[0])
             console.out(f"* {paper.SOURCE}. What differs here:", *differences, sep="\n  ", highlight=False)
 
     def plot(self, path: Path) -> None:
@@ -83,26 +89,27 @@ class Comparison:
         plots.plot(self.methods, path, about, computed=self.computed_link is not None)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the comparison as JSON has it."""
+        """Return the comparison as a JSON-serializable dict."""
         content: dict[str, Any] = {
             "about": self.about,
             "times": "computed" if self.computed_link else "measured",
             "verdict": verdict(self.methods),
             "similar_cluster": self.similar_cluster,
             "warnings": [*self.mismatches, *self.notes],
-            "methods": [_statistics(method) for method in self.methods],
+            "methods": [_collect_statistics(method) for method in self.methods],
             "runs": [run.summary for method in self.methods for run in method.runs],
         }
         if self.with_paper:
             content["paper"] = {
                 "source": paper.SOURCE,
-                "figures": [figure._asdict() for _, figure in paper.matching(self.methods)],
-                "differences": paper.differences(self.methods[0].runs[0]),
+                "figures": [figure._asdict() for _, figure in paper.match_figures(self.methods)],
+                "differences": paper.list_differences(self.methods[0].runs[0]),
             }
         return content
 
 
-def _statistics(method: Method) -> dict[str, Any]:
+def _collect_statistics(method: Method) -> dict[str, Any]:
+    """Return the mean, standard deviation and per-seed values of a method's metrics."""
     content: dict[str, Any] = {"label": method.label}
     for key, row in tables.ROWS.items():
         values = [run.get(key) for run in method.runs]
@@ -124,7 +131,7 @@ def compare_groups(groups: Sequence[Group], computed_link: str | None = None) ->
     for method, (_, folders) in zip(methods[1:], groups[1:], strict=True):
         pairs = zip(method.runs, folders, methods[0].runs, groups[0][1], strict=False)
         for run, folder, baseline, baseline_folder in pairs:
-            different += mismatches(baseline, run)
+            different += list_mismatches(baseline, run)
             if run.get("bleu") is not None and baseline.get("bleu") is not None:
                 notes += add_p_values(run, folder, baseline_folder)
     scored = [run for method in methods for run in method.runs if run.get("bleu") is not None]

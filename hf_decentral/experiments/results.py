@@ -20,13 +20,13 @@ class Finished(NamedTuple):
     summary: dict[str, Any]
     metrics: list[dict[str, Any]]
 
-    def points(self, x: str, y: str) -> tuple[list[float], list[float]]:
+    def get_points(self, x: str, y: str) -> tuple[list[float], list[float]]:
         """Return two columns of the metrics, from the lines that have both."""
         lines = [line for line in self.metrics if x in line and line.get(y) is not None]
         return [line[x] for line in lines], [line[y] for line in lines]
 
     def get(self, key: str) -> Any:
-        """Return a result or else a setting; None if the run has neither."""
+        """Return a result or setting by name, or None if the run has neither."""
         settings = self.summary.get("settings") or {}
         if key == "lr" and key not in settings:
             return settings.get("learning_rate")  # the Trainer's name
@@ -34,7 +34,7 @@ class Finished(NamedTuple):
 
     @property
     def task(self) -> str:
-        """``"translation"`` or ``"gpt2"``."""
+        """The run's task: ``"translation"`` or ``"gpt2"``."""
         return "translation" if self.get("target_lang") or "bleu" in self.summary else "gpt2"
 
     @property
@@ -57,11 +57,11 @@ class Method:
 
     @property
     def label(self) -> str:
-        """The name in tables and plots."""
+        """The method's name in tables and plots."""
         return self.runs[0].label
 
     def values(self, key: str) -> list[Any]:
-        """Return the value of each run that has one."""
+        """Return a result or setting of each seed that has it."""
         return [run.get(key) for run in self.runs if run.get(key) is not None]
 
     def mean(self, key: str) -> float | None:
@@ -76,7 +76,7 @@ class Method:
 
 
 def as_methods(runs: Iterable[Finished | Method]) -> list[Method]:
-    """Treat each single run as a method with one seed."""
+    """Return a list of methods, wrapping each single run as a method with one seed."""
     return [run if isinstance(run, Method) else Method([run]) for run in runs]
 
 
@@ -102,7 +102,7 @@ def read_run(folder: Path, label: str | None = None) -> Finished:
         ) from error
 
 
-def last_metrics(folder: Path) -> dict[str, Any]:
+def read_last_metrics(folder: Path) -> dict[str, Any]:
     """Return the last line of the metrics.jsonl of a run that may still be training."""
     try:
         lines = (folder / "metrics.jsonl").read_text(encoding="utf-8").splitlines()
@@ -112,5 +112,5 @@ def last_metrics(folder: Path) -> dict[str, Any]:
 
 
 def steps_done(folder: Path) -> int:
-    """Return the last step that such a run has logged."""
-    return int(last_metrics(folder).get("step", 0))
+    """Return the last step that a possibly unfinished run has logged."""
+    return int(read_last_metrics(folder).get("step", 0))

@@ -1,4 +1,4 @@
-"""Decide which runs of an experiment are finished, can continue, or were made with other settings."""
+"""Decide which runs of an experiment are finished, can be resumed, or were made with other settings."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _HASHED_BYTES = 64 * 2**20  # larger files are identified by size and modificati
 
 
 class RunState:
-    """What a job's folder holds, compared with what the job would write there.
+    """Compares the contents of a job's folder with the job's settings.
 
     Args:
         platform: the devices and the network, on which the run's times depend.
@@ -41,7 +41,7 @@ class RunState:
         self.settings = {name: str(value) for name, value in values.items()}
         for name in _INPUT_FLAGS:
             if values.get(name) and os.path.exists(path := os.path.expanduser(self.settings[name])):
-                self.settings[name] = f"files with hash {_digest(Path(path), experiment.output_dir)}"
+                self.settings[name] = f"files with hash {_hash_files(Path(path), experiment.output_dir)}"
         self.settings.update(
             task=experiment.task,
             workers=f"{experiment.workers} on {experiment.hosts} host(s)",
@@ -51,14 +51,14 @@ class RunState:
 
     @property
     def finished(self) -> bool:
-        """Whether the folder holds a finished run, of whatever settings."""
+        """Whether the folder holds a finished run, regardless of its settings."""
         try:
             read_run(self.job.folder)
         except DataError:
             return False
         return True
 
-    def changes(self) -> list[str]:
+    def list_changed_settings(self) -> list[str]:
         """List how the settings of the folder's results or checkpoints differ from the job's."""
         if not self.finished and not self._checkpoints.list_all():
             return []
@@ -72,41 +72,41 @@ class RunState:
             if before.get(name) != self.settings.get(name)
         ]
 
-    def check(self) -> None:
-        """Refuse a folder that holds a run with other settings."""
-        if changes := self.changes():
+    def check_settings(self) -> None:
+        """Raise CheckpointError if the folder holds a run with other settings."""
+        if changes := self.list_changed_settings():
             raise CheckpointError(
                 f"{str(self.job.folder)!r} holds a run with other settings: {'; '.join(changes)}",
                 "a run is reused or continued only with the settings that it was made with",
                 "give another --output-dir, or replace such runs with --overwrite",
             )
 
-    def resume_flags(self) -> list[str]:
-        """Return the flags with which the script continues from its last complete checkpoint, if any."""
+    def get_resume_flags(self) -> list[str]:
+        """Return the flags that make the script resume from its latest checkpoint; empty if it cannot."""
         latest = self._checkpoints.find_latest()
-        if latest is None or self.changes():
+        if latest is None or self.list_changed_settings():
             return []
         if self._task == "gpt2":
             return ["--resume"]
         return [f"--resume_from_checkpoint={latest}"]
 
-    def prepare(self, overwrite: bool) -> None:
+    def prepare_folder(self, overwrite: bool) -> None:
         """Remove results that the run will replace, and record its settings."""
         folder = self.job.folder
         try:
-            if overwrite and self.changes():
+            if overwrite and self.list_changed_settings():
                 for checkpoint in self._checkpoints.list_all().values():
                     shutil.rmtree(checkpoint)
-            if not self.resume_flags():
+            if not self.get_resume_flags():
                 for name in _RESULTS:
                     (folder / name).unlink(missing_ok=True)
         except OSError as error:
             raise not_writable(folder, str(error)) from error
-        if not self.changes():  # never adopt the checkpoints of another run
+        if not self.list_changed_settings():  # never adopt the checkpoints of another run
             write_json(folder / RECORD, self.settings)
 
 
-def _digest(path: Path, output_dir: Path) -> str:
+def _hash_files(path: Path, output_dir: Path) -> str:
     """Hash a file, or the visible files of a folder other than the experiment's own output."""
     path, output_dir, digest = path.resolve(), output_dir.resolve(), hashlib.sha256()
     for file in sorted(path.rglob("*")) if path.is_dir() else [path]:

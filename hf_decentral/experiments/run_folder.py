@@ -20,31 +20,31 @@ from hf_decentral.checkpoint.folder import run_on_all_ranks
 from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
-_CHECKPOINTS = 2  # of a run that stay
+_KEPT_CHECKPOINTS = 2  # how many are kept
 logger = logging.getLogger(__name__)
-_OF_OPTIMIZER = ("initial_lr", "betas", "momentum", "weight_decay", "accum", "horizon")
-# Changes of which `load` warns, since the optimizer keeps its own; and those that do not affect the training.
-_QUIET = {*_OF_OPTIMIZER, "lr", "beta1", "beta2", "resume", "auto_resume", "output_dir", "report_to"}
+_HYPERPARAMETERS = ("initial_lr", "betas", "momentum", "weight_decay", "accum", "horizon")
+# No warning if these change: `load` warns of the optimizer's, and the others do not affect training.
+_NO_WARNING = {*_HYPERPARAMETERS, "lr", "beta1", "beta2", "resume", "auto_resume", "output_dir", "report_to"}
 
 
 def hyperparameters(optimizer: Optimizer) -> dict[str, Any]:
-    """The settings that an optimizer trains with, whatever the flags of a script say."""
+    """Return the hyperparameters that an optimizer actually uses, which may differ from the flags."""
     group = optimizer.param_groups[0]
-    return {name: group[name] for name in _OF_OPTIMIZER if name in group}
+    return {name: group[name] for name in _HYPERPARAMETERS if name in group}
 
 
 class RunFolder:
-    """A folder with ``settings.json``, ``metrics.jsonl`` and ``checkpoints/step_00000100``.
+    """A run's output folder, with ``settings.json``, ``metrics.jsonl`` and ``checkpoints/step_00000100``.
 
-    Hosts may share it; where they do not, each has the checkpoints of its own workers.
+    Hosts may share it; otherwise each holds the checkpoints of its own workers.
 
     Args:
-        resume: whether the run goes on from a checkpoint that lies there.
-        fixed: names of the settings that may not change when a run goes on.
+        resume: whether the run resumes from a checkpoint in this folder.
+        fixed: names of the settings that may not change when a run resumes.
 
     Raises:
-        CheckpointError: on every worker: a new run would write over checkpoints; a run to be resumed has
-            none, or those of another run; or the folder cannot be made.
+        CheckpointError: on every worker, if a new run would overwrite checkpoints, a resumed run finds
+            none or another run's, or the folder cannot be created.
     """
 
     def __init__(
@@ -58,25 +58,29 @@ class RunFolder:
     ) -> None:
         self.plugin, self.accelerator, self.output = plugin, plugin.accelerator, Path(output)
         self._directory = CheckpointDir(output, RUN_FOLDER_PREFIX)
-        refusal = (
+        self._directory.recover(self.accelerator.process_index, plugin.handler.gather)
+        error_parts = (
             f"the run cannot begin in {output!r}",
             "every host has a folder that it can write to",
-            "give another --output_dir, or see that the folder can be made",
+            "give another --output_dir, or check that the folder can be created",
         )
         try:
-            run_on_all_ranks(plugin.handler.gather, lambda: self._begin(settings, resume, fixed), refusal)
+            run_on_all_ranks(
+                plugin.handler.gather, lambda: self._open_folder(settings, resume, fixed), error_parts
+            )
         except CheckpointError as error:
             if isinstance(error.__cause__, CheckpointError):
-                raise error.__cause__ from None  # this worker's own words are clearer
+                raise error.__cause__ from None  # this worker's own error is more specific
             raise
 
-    def _begin(self, settings: Mapping[str, Any], resume: bool, fixed: Iterable[str]) -> None:
+    def _open_folder(self, settings: Mapping[str, Any], resume: bool, fixed: Iterable[str]) -> None:
+        """Check that the folder suits a new or a resumed run, and write the settings of a new one."""
         complete = bool(self.checkpoints())
         if complete and not resume:
             raise CheckpointError(
                 f"{str(self._directory.folder)!r} holds checkpoints of an earlier run",
                 "a new run begins in a folder without checkpoints",
-                "go on from them with --resume, or give another --output_dir, or delete them",
+                "resume from them with --resume, or give another --output_dir, or delete them",
             )
         if not complete and self._directory.find_latest(*self._directory.list_slots()):
             raise CheckpointError(
@@ -89,16 +93,17 @@ class RunFolder:
             raise CheckpointError(
                 f"{str(self._directory.folder)!r} holds no complete checkpoint"
                 + (f" (only incomplete ones: {broken})" if broken else ""),
-                "--resume goes on from a checkpoint that was saved completely",
+                "--resume needs a checkpoint that was saved completely",
                 "start without --resume, or give that run's --output_dir; see --save_every",
             )
         if resume:
-            self._check_same(settings, fixed)
+            self._check_same_settings(settings, fixed)
         elif self.accelerator.is_local_main_process:  # of each host: they may not share the folder
             self.output.mkdir(parents=True, exist_ok=True)
             self.write("settings.json", settings)
 
-    def _check_same(self, settings: Mapping[str, Any], fixed: Iterable[str]) -> None:
+    def _check_same_settings(self, settings: Mapping[str, Any], fixed: Iterable[str]) -> None:
+        """Raise if a ``fixed`` setting differs from the saved one, and warn of other changes."""
         path = self.output / "settings.json"
         try:
             before = json.loads(path.read_text(encoding="utf-8"))
@@ -115,68 +120,67 @@ class RunFolder:
         if others:
             raise CheckpointError(
                 f"{str(self._directory.folder)!r} is the checkpoint of another run: {', '.join(others)}",
-                "a run goes on with the model and the data that it began with",
+                "a resumed run keeps its model and data",
                 "give the settings it was started with, or another --output_dir",
             )
         for name in changed:
-            if name in before and name not in _QUIET and self.accelerator.is_main_process:
+            if name in before and name not in _NO_WARNING and self.accelerator.is_main_process:
                 logger.warning(
                     "%s is %s from here on; the run began with %s", name, settings[name], before[name]
                 )
 
     def checkpoints(self) -> list[Path]:
-        """The complete checkpoints, oldest first; the manifest is what is written last into one."""
+        """Return the complete checkpoints, oldest first."""
         return list(self._directory.list_complete().values())
 
     def save(self, step: int) -> Path:
-        """Save every worker's replica and registered objects; the last two checkpoints stay. Collective.
+        """Save every worker's replica and registered objects, keeping two checkpoints. Collective.
 
         Raises:
-            CheckpointError: on every worker, where one could not write; the checkpoints before are kept.
+            CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
         """
         path = self._directory.get_path(step, digits=8)
         self.accelerator.save_state(str(path))
         if self.accelerator.is_local_main_process:
-            self._directory.rotate(_CHECKPOINTS, candidates=self.checkpoints())
+            self._directory.rotate(_KEPT_CHECKPOINTS, candidates=self.checkpoints())
         return path
 
     def load(self, optimizer: Optimizer) -> None:
-        """Load the last checkpoint that all workers have. Collective.
+        """Load the latest checkpoint that all workers have. Collective.
 
-        The optimizer goes on with the settings that it was saved with; worker 0 warns of each that the
-        script would have set otherwise.
+        The optimizer keeps its saved hyperparameters; worker 0 warns of each that differs from the script's.
 
         Raises:
-            CheckpointError: on every worker, where one cannot read its part; nothing is changed.
+            CheckpointError: on every worker, if one cannot read its part; nothing is changed.
         """
         asked = hyperparameters(optimizer)
         last = self._directory.find_latest_on_all_ranks(self.plugin.handler.gather)
         if last is None:
             raise CheckpointError(
                 f"no checkpoint in {str(self._directory.folder)!r} is one that all workers have",
-                "hosts that share no disk go on from a save that each of them kept",
-                "see that every worker is on the host where it was, or copy a checkpoint to all hosts",
+                "hosts that share no disk resume from a save that all of them have",
+                "start every worker on its previous host, or copy a checkpoint to all hosts",
             )
         self.accelerator.load_state(str(last))
         self.accelerator.step = 0  # older checkpoints count all micro-batches, which misaligns a new window
         for name, saved in hyperparameters(optimizer).items():
             if asked.get(name, saved) != saved and self.accelerator.is_main_process:
                 logger.warning(
-                    "%s=%s was asked for; the run goes on with %s, as saved", name, asked[name], saved
+                    "%s=%s was requested, but the run resumes with the saved %s", name, asked[name], saved
                 )
 
     def begin_log(self, step: int) -> dict[str, Any]:
-        """Begin metrics.jsonl; lines of an earlier run stay up to ``step``. Worker 0 returns the last."""
+        """Truncate metrics.jsonl after ``step``, and return its last line (on worker 0; else empty)."""
         return truncate_metrics(self.output, step) if self.accelerator.is_main_process else {}
 
     def log(self, line: Mapping[str, Any]) -> None:
-        """Add a line to metrics.jsonl (worker 0 only), and hand it to the Accelerator's trackers."""
+        """Append a line to metrics.jsonl on worker 0, and pass it to the Accelerator's trackers."""
         if self.accelerator.is_main_process:
             append_metrics(self.output, line)
         self.accelerator.log({name: value for name, value in line.items() if name != "step"}, line["step"])
 
     def write(self, name: str, content: Mapping[str, Any]) -> None:
-        """Write a small JSON file, whole or not at all. Numbers that are not finite become null."""
+        """Write a small JSON file atomically. Non-finite numbers become null."""
         files.write_json(self.output / name, files.to_jsonable(content))
 
 
@@ -187,7 +191,7 @@ def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:
 
 
 def slot_folder(output: str, slot: int | None) -> str:
-    """Return a host's own folder; refuse the output of an ordinary run, whose results it would replace."""
+    """Return a lighthouse host's output folder; raise if ``output`` holds an ordinary run's checkpoints."""
     directory = CheckpointDir(output, RUN_FOLDER_PREFIX)
     if directory.find_latest():
         raise CheckpointError(
@@ -199,7 +203,7 @@ def slot_folder(output: str, slot: int | None) -> str:
 
 
 def mark_unfinished(folder: Path) -> None:
-    """Remove an earlier run's summary, with which this run would look finished if it is stopped."""
+    """Delete an earlier run's summary, which would make this run look finished if it is stopped."""
     (folder / "summary.json").unlink(missing_ok=True)
 
 
@@ -207,7 +211,7 @@ def truncate_metrics(folder: Path, step: int) -> dict[str, Any]:
     """Keep the lines of metrics.jsonl up to ``step`` (none for 0), and return the last of them, if any."""
     path = folder / "metrics.jsonl"
     text = path.read_text(encoding="utf-8", errors="replace") if step and path.exists() else ""
-    lines = [f"{line}\n" for line in text.splitlines() if _step_of(line) <= step]
+    lines = [f"{line}\n" for line in text.splitlines() if _parse_step(line) <= step]
     files.write_text(path, "".join(lines))
     return dict(json.loads(lines[-1])) if lines else {}
 
@@ -218,8 +222,8 @@ def append_metrics(folder: Path, line: Mapping[str, Any]) -> None:
         file.write(json.dumps(files.to_jsonable(line), allow_nan=False) + "\n")
 
 
-def _step_of(line: str) -> float:
-    """The step of a line of metrics.jsonl; infinite for one that a kill left torn."""
+def _parse_step(line: str) -> float:
+    """Return the step of a line of metrics.jsonl, or infinity if the line is truncated."""
     try:
         return float(json.loads(line)["step"])
     except (ValueError, KeyError, TypeError):

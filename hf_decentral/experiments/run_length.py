@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class RunLength:
-    """Decides when a run validates and ends.
+    """Decides at which steps a run validates, and when it ends.
 
     With ``seconds``, the run of ``steps`` is a template that is stretched or shrunk: the learning rate
     completes its decay when the time is up, and there are as many validations as in the template. The workers
@@ -25,9 +25,9 @@ class RunLength:
     are done. Only then do they wait for each other.
 
     Args:
-        steps: of the run, or of the template.
+        steps: the length of the run, or of the template.
         eval_every: steps between validations in that run; 0 validates only at the end.
-        seconds: of training, without validations and checkpoints; None takes exactly ``steps``.
+        seconds: the training time, without validations and checkpoints; None takes exactly ``steps``.
         link: a rate such as ``50mbit``. The time that the sent bytes would take on it counts as spent too.
 
     Attributes:
@@ -43,7 +43,7 @@ class RunLength:
         self._validations = 0
 
     def steps(self, plugin: DecentralizedPlugin, start: int, same: Mapping[str, object]) -> Iterator[int]:
-        """Yield the number of each step, as ``plugin.steps`` does. Call :meth:`update` after each."""
+        """Yield each step's index, as ``plugin.steps`` does. Call :meth:`update` after each step."""
         for step in plugin.steps(self.total if self._seconds is None else sys.maxsize, start, same):
             if step >= self.total:
                 plugin.average_parameters()
@@ -51,7 +51,7 @@ class RunLength:
             yield step
 
     def update(self, step: int, meter: Meter, gather: Callable[[float], list[float]]) -> None:
-        """Estimate the total again if that is due after this many steps. Collective."""
+        """Re-estimate the total number of steps, if that is due at ``step``. Collective."""
         if self._seconds is None or step < self._next_estimate:
             return
         meter.lap(step)
@@ -70,7 +70,7 @@ class RunLength:
         self._next_estimate = step + max(1, min(step, remaining // 2))
 
     def validates(self, step: int) -> bool:
-        """Return whether to validate after this many steps. Call it once for each step."""
+        """Return whether to validate after ``step`` steps. Call it once for each step."""
         if step == self.total or not self._eval_every:
             return step == self.total
         if self._seconds is None:
@@ -80,11 +80,14 @@ class RunLength:
         return due > before
 
     def fit(self, scheduler: LambdaLR, warmup: int) -> None:
-        """Make a schedule for the template follow the total. Its warm-up takes at most half of the run."""
+        """Stretch a scheduler to the estimated total; its warm-up takes at most half of the run."""
         if self._seconds is not None:
-            scheduler.lr_lambdas = [partial(self._factor, each, warmup) for each in scheduler.lr_lambdas]
+            scheduler.lr_lambdas = [
+                partial(self._compute_lr_factor, each, warmup) for each in scheduler.lr_lambdas
+            ]
 
-    def _factor(self, schedule: Callable[[Any], float], warmup: int, step: int) -> float:
+    def _compute_lr_factor(self, schedule: Callable[[Any], float], warmup: int, step: int) -> float:
+        """Return the learning rate factor at the template's step that corresponds to ``step``."""
         own_warmup = min(warmup, self.total // 2)
         if step < own_warmup:
             return schedule(step * warmup / own_warmup)
@@ -102,7 +105,7 @@ class RunLength:
         }
 
     def load_state_dict(self, state: Mapping[str, Any], step: int) -> None:
-        """Continue from a checkpoint of this step. Its run may have had other seconds, or none."""
+        """Restore the estimate at ``step``; the saved run may have had another time limit, or none."""
         if self._seconds is None:
             return
         if state.get("seconds") == self._seconds:

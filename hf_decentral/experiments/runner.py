@@ -20,7 +20,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.experiments import catalog, launchers, report
 from hf_decentral.experiments.experiment import Experiment
 from hf_decentral.experiments.launchers import LocalLauncher
-from hf_decentral.experiments.results import last_metrics, read_run
+from hf_decentral.experiments.results import read_last_metrics, read_run
 from hf_decentral.experiments.resume import LOG, RunState
 from hf_decentral.text.metrics import wordnet_warning
 
@@ -48,7 +48,7 @@ class Runner:
     with_paper: bool = True
 
     def run(self) -> None:
-        """Train and report; for several hosts, write the commands until all runs are finished."""
+        """Train the unfinished runs and report. For several hosts, write a script that runs them instead."""
         for path in filter(None, (self.png, self.json)):
             files.check_writable(path)
         self._note_edited_copies()
@@ -57,36 +57,38 @@ class Runner:
             return
         link = self.experiment.link
         with ended_in_order(), ExitStack() as stack:
-            launcher = self._launcher(stack)
-            computed = self._is_computed(launcher)
-            about = self._about(launcher.platform) + (f", times computed for {link}" if computed else "")
-            self._say(about)
-            pending = self._pending(launcher.platform, computed)
+            launcher = self._create_launcher(stack)
+            computed = self._needs_computed_times(launcher)
+            about = self._describe_setup(launcher.platform) + (
+                f", times computed for {link}" if computed else ""
+            )
+            self._print(about)
+            pending = self._list_pending(launcher.platform, computed)
             self._warn_of_wordnet(pending)
             self._preflight(pending, offline=launcher.emulated is not None)
             for state in pending:
                 self._train(state, launcher)
-        self._report(about, computed)
+        self._write_report(about, computed)
 
     def dry_run(self) -> None:
         """Print the commands of the unfinished runs, and write nothing."""
         self._note_edited_copies()
         if self.experiment.hosts > 1:
-            self._say(self._cluster_script(self._pending(self._cluster)))
+            self._print(self._build_cluster_script(self._list_pending(self._cluster_platform)))
             return
         with ExitStack() as stack:
-            launcher = self._launcher(stack)
-            self._say(f"# {self._about(launcher.platform)}")
+            launcher = self._create_launcher(stack)
+            self._print(f"# {self._describe_setup(launcher.platform)}")
             if launcher.emulated is not None:
-                self._say("# Each command is started once per emulated host, with torchrun's variables.")
-            for state in self._pending(launcher.platform, self._is_computed(launcher)):
-                self._say(shlex.join(launcher.command(self._script(state))))
+                self._print("# Each command is started once per emulated host, with torchrun's variables.")
+            for state in self._list_pending(launcher.platform, self._needs_computed_times(launcher)):
+                self._print(shlex.join(launcher.command(self._build_script_command(state))))
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         self.console.out(text, highlight=False)
 
     def _note_edited_copies(self) -> None:
-        """Say so if the working folder has edited copies from ``hf-decentral init``, which are not used."""
+        """Print a note if the working folder has edited copies from ``init``, which are not used."""
         experiment = self.experiment
         advice = {catalog.TASKS[experiment.task].script: "launch it yourself and use `hf-decentral report`"}
         if experiment.recipe is None:
@@ -94,57 +96,60 @@ class Runner:
         for name, instead in advice.items():
             copy = Path("scripts", name)
             if copy.is_file() and copy.read_bytes() != catalog.find("scripts", name).read_bytes():
-                self._say(f"# Your {copy} differs from the installed one and is not used; {instead}.")
+                self._print(f"# Your {copy} differs from the installed one and is not used; {instead}.")
 
     def _warn_of_wordnet(self, pending: Sequence[RunState]) -> None:
         if pending and self.experiment.task == "translation":
             warning = wordnet_warning(pending[0].settings.get("wordnet"))
             if warning:
-                self._say(f"# {warning}")
+                self._print(f"# {warning}")
 
-    def _is_computed(self, launcher: LocalLauncher) -> bool:
-        """Return whether a link was asked for that cannot be emulated here."""
+    def _needs_computed_times(self, launcher: LocalLauncher) -> bool:
+        """Return whether times must be computed, because the requested link cannot be emulated."""
         return self.experiment.link != "none" and launcher.emulated is None
 
-    def _about(self, platform: str) -> str:
+    def _describe_setup(self, platform: str) -> str:
         return f"{self.experiment.recipe_file.stem}, {self.experiment.workers} workers on {platform}"
 
-    def _script(self, state: RunState) -> list[str]:
-        return [*self.experiment.script_command(state.job), *state.resume_flags()]
+    def _build_script_command(self, state: RunState) -> list[str]:
+        return [*self.experiment.script_command(state.job), *state.get_resume_flags()]
 
-    def _launcher(self, stack: ExitStack) -> LocalLauncher:
+    def _create_launcher(self, stack: ExitStack) -> LocalLauncher:
+        """Return a launcher on GPUs, on CPUs or on emulated hosts, whichever the link and machine allow."""
         workers, link = self.experiment.workers, self.experiment.link
         if link == "none":
             import torch
 
             gpus = torch.cuda.device_count()
             if 0 < gpus < workers:
-                self._say(f"# {workers} workers need a GPU each and there are {gpus}, so they train on CPUs.")
-            self._say("# There is no slow network, so the times show no gain; --link 200mbit emulates one.")
+                self._print(
+                    f"# {workers} workers need a GPU each and there are {gpus}, so they train on CPUs."
+                )
+            self._print("# There is no slow network, so the times show no gain; --link 200mbit emulates one.")
             return LocalLauncher(workers, gpus=gpus >= workers)
         try:
-            return LocalLauncher(workers, emulated=launchers.emulate(stack, link, workers))
+            return LocalLauncher(workers, emulated=launchers.emulate_hosts(stack, link, workers))
         except LaunchError as error:
-            self._say(f"# No network can be emulated here. {str(error).splitlines()[0]}")
+            self._print(f"# No network can be emulated here. {str(error).splitlines()[0]}")
             return LocalLauncher(workers)
 
-    def _pending(self, platform: str, computed: bool = False) -> list[RunState]:
-        """Return the runs to train, having checked the folders of all."""
+    def _list_pending(self, platform: str, computed: bool = False) -> list[RunState]:
+        """Check the folders of all runs, and return those that still need training."""
         pending = []
         for job in self.experiment.jobs(computed):
             state = RunState(self.experiment, job, platform)
             if self.reuse and not self.overwrite:
-                state.check()
-            if self.reuse and state.finished and not state.changes():
-                self._say(f"# {job.folder.name} is finished already")
+                state.check_settings()
+            if self.reuse and state.finished and not state.list_changed_settings():
+                self._print(f"# {job.folder.name} is finished already")
             else:
                 pending.append(state)
         return pending
 
-    def _prepare(self, state: RunState) -> None:
+    def _prepare_folder(self, state: RunState) -> None:
         # The index must never describe a mix of old and new runs.
         (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
-        state.prepare(self.overwrite)
+        state.prepare_folder(self.overwrite)
 
     def _preflight(self, pending: Sequence[RunState], offline: bool) -> None:
         """Check variants' own flags before the baseline trains, and download what emulated hosts cannot."""
@@ -154,37 +159,38 @@ class Runner:
             if name or (offline and _may_need_hub(state)):
                 log = state.job.folder / LOG
                 files.check_writable(log)
-                self._say(f"# Checking flags and preparing data; see {log}")
+                self._print(f"# Checking flags and preparing data; see {log}")
                 launchers.prepare(self.experiment.script_command(state.job), log)
 
     def _train(self, state: RunState, launcher: LocalLauncher) -> None:
-        self._prepare(state)
+        self._prepare_folder(state)
         launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
-        with _progress(self.console, state):
-            launcher.run(self._script(state), state.job.folder / LOG)
+        with _show_progress(self.console, state):
+            launcher.run(self._build_script_command(state), state.job.folder / LOG)
 
     @property
-    def _cluster(self) -> str:
+    def _cluster_platform(self) -> str:
         return f"{self.experiment.hosts} hosts"
 
-    def _cluster_script(self, pending: Sequence[RunState]) -> str:
-        commands = [self._script(state) for state in pending]
+    def _build_cluster_script(self, pending: Sequence[RunState]) -> str:
+        commands = [self._build_script_command(state) for state in pending]
         return launchers.cluster_script(commands, self.experiment.workers, self.experiment.hosts)
 
     def _run_on_cluster(self) -> None:
-        pending = self._pending(self._cluster)
+        pending = self._list_pending(self._cluster_platform)
         for state in pending:
-            self._prepare(state)
-        script, path = self._cluster_script(pending), self.experiment.output_dir / COMMANDS
+            self._prepare_folder(state)
+        script, path = self._build_cluster_script(pending), self.experiment.output_dir / COMMANDS
         files.write_text(path, script)
         if pending:
-            self._say(
+            self._print(
                 f"{script}\n# Saved as {path}. Afterwards repeat this command to continue or to report."
             )
         else:
-            self._report(self._about(self._cluster), computed=False)
+            self._write_report(self._describe_setup(self._cluster_platform), computed=False)
 
-    def _report(self, about: str, computed: bool) -> None:
+    def _write_report(self, about: str, computed: bool) -> None:
+        """Print the comparison of the finished runs, and write its index, JSON and plot."""
         output, jobs, link = self.experiment.output_dir, self.experiment.jobs(), self.experiment.link
         groups = []
         for name in self.experiment.variants:
@@ -201,12 +207,12 @@ class Runner:
         comparison.show(self.console)
         if find_spec("matplotlib"):
             comparison.plot(self.png)
-            self._say(f"plot: {self.png}")
+            self._print(f"plot: {self.png}")
         else:
-            self._say("no plot: pip install 'hf-decentral[report]' installs matplotlib")
+            self._print("no plot: pip install 'hf-decentral[report]' installs matplotlib")
         if self.json is not None:
-            self._say(f"JSON: {self.json}")
-        self._say(f"logs and models: {output}")
+            self._print(f"JSON: {self.json}")
+        self._print(f"logs and models: {output}")
 
 
 def _may_need_hub(state: RunState) -> bool:
@@ -215,7 +221,7 @@ def _may_need_hub(state: RunState) -> bool:
 
 
 @contextmanager
-def _progress(console: Console, state: RunState) -> Iterator[None]:
+def _show_progress(console: Console, state: RunState) -> Iterator[None]:
     """Show a progress bar that follows the run's metrics.jsonl."""
     folder, steps = state.job.folder, state.settings.get("max_steps", "")
     name = TextColumn("{task.description:<22}", markup=False)
@@ -228,14 +234,14 @@ def _progress(console: Console, state: RunState) -> Iterator[None]:
 
 @contextmanager
 def following(folder: Path, update: Callable[..., None]) -> Iterator[None]:
-    """Call ``update(completed=steps)`` regularly while a run writes to this folder, and once afterwards.
+    """Call ``update(completed=steps)`` regularly while a run logs to this folder, and once afterwards.
 
     A run with a time limit also passes ``total``, its current estimate.
     """
     ended = Event()
 
     def poll() -> None:
-        line = last_metrics(folder)
+        line = read_last_metrics(folder)
         total = {"total": line["planned_steps"]} if "planned_steps" in line else {}
         update(completed=line.get("step", 0), **total)
 

@@ -34,7 +34,7 @@ def bleu_p_value(baseline: list[str], system: list[str], references: list[str], 
 
 
 def mean_p_value(baseline: Sequence[float], system: Sequence[float]) -> float:
-    """Return the p-value of the same test for a metric that is a mean of sentence scores, as METEOR is."""
+    """Return the paired bootstrap's p-value for a mean of sentence scores, such as METEOR."""
     import numpy as np
 
     differences = np.subtract(system, baseline)
@@ -45,12 +45,12 @@ def mean_p_value(baseline: Sequence[float], system: Sequence[float]) -> float:
 
 
 def add_p_values(run: Finished, folder: Path, baseline_folder: Path) -> list[str]:
-    """Put ``bleu_p_value`` and ``meteor_p_value`` into a run's summary; return why a test was left out."""
+    """Add ``bleu_p_value`` and ``meteor_p_value`` to a run's summary; return notes on skipped tests."""
     try:
-        references = _sentences(folder / "references.txt")
-        if references != _sentences(baseline_folder / "references.txt"):
+        references = _read_sentences(folder / "references.txt")
+        if references != _read_sentences(baseline_folder / "references.txt"):
             return [f"no significance test for {run.label}: its test sentences are not the baseline's"]
-        baseline, system = (_sentences(each / "predictions.txt") for each in (baseline_folder, folder))
+        baseline, system = (_read_sentences(each / "predictions.txt") for each in (baseline_folder, folder))
         tokenize = re.search(r"tok:(ja-mecab|ko-mecab|[^|]+)", run.get("bleu_signature") or "")
         run.summary["bleu_p_value"] = bleu_p_value(
             baseline, system, references, tokenize[1] if tokenize else "13a"
@@ -73,7 +73,7 @@ def add_p_values(run: Finished, folder: Path, baseline_folder: Path) -> list[str
     return []
 
 
-def _sentences(path: Path) -> list[str]:
+def _read_sentences(path: Path) -> list[str]:
     try:
         # Not splitlines(), which also splits at separators that a sentence may contain.
         return path.read_text(encoding="utf-8").removesuffix("\n").split("\n")

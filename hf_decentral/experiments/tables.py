@@ -10,14 +10,14 @@ from rich.table import Table
 from rich.text import Text
 
 from hf_decentral.experiments import paper
-from hf_decentral.experiments.compare import TIME_TO_LOSS, is_level, loss_gap
+from hf_decentral.experiments.compare import TIME_TO_LOSS, compute_loss_gap, ties_with_baseline
 from hf_decentral.experiments.results import Finished, Method, as_methods
 
 _MISSING = "–"
 
 
-class Row(NamedTuple):
-    """How a value is shown: scaled and formatted, as the mean over seeds or as a list of distinct values."""
+class RowFormat(NamedTuple):
+    """The display of one table row: its heading, number format and scale, and whether seeds are averaged."""
 
     heading: str
     format: str = ""
@@ -26,32 +26,32 @@ class Row(NamedTuple):
 
 
 ROWS = {
-    "bleu": Row("BLEU", ".2f", averaged=True),
-    "bleu_p_value": Row("  p against the baseline", ".3f"),
-    "meteor": Row("METEOR", ".4f", averaged=True),
-    "meteor_p_value": Row("  p against the baseline", ".3f"),
-    TIME_TO_LOSS: Row("seconds to the baseline's loss", ",.1f", averaged=True),
-    "val_loss": Row("validation loss", ".4f", averaged=True),
-    "seconds": Row("seconds of training", ",.1f", averaged=True),
-    "step_seconds": Row("milliseconds a step", ",.1f", averaged=True, scale=1e3),
-    "sent_bytes": Row("MB sent by a worker", ",.1f", averaged=True, scale=1e-6),
-    "waited_seconds": Row("seconds waited for others", ",.1f", averaged=True),
-    "consensus_distance": Row("consensus distance", ".3g", averaged=True),
-    "topology": Row("topology"),
-    "averaging": Row("averaging"),
-    "optim": Row("optimizer"),
-    "lr": Row("learning rate", "g"),
-    "embedding_scale": Row("embedding scale", "g"),
-    "workers": Row("workers"),
-    "steps": Row("steps", ","),
-    "tokens": Row("tokens", ",.0f", averaged=True),
-    "seed": Row("seeds"),
+    "bleu": RowFormat("BLEU", ".2f", averaged=True),
+    "bleu_p_value": RowFormat("  p against the baseline", ".3f"),
+    "meteor": RowFormat("METEOR", ".4f", averaged=True),
+    "meteor_p_value": RowFormat("  p against the baseline", ".3f"),
+    TIME_TO_LOSS: RowFormat("seconds to the baseline's loss", ",.1f", averaged=True),
+    "val_loss": RowFormat("validation loss", ".4f", averaged=True),
+    "seconds": RowFormat("seconds of training", ",.1f", averaged=True),
+    "step_seconds": RowFormat("milliseconds a step", ",.1f", averaged=True, scale=1e3),
+    "sent_bytes": RowFormat("MB sent by a worker", ",.1f", averaged=True, scale=1e-6),
+    "waited_seconds": RowFormat("seconds waited for others", ",.1f", averaged=True),
+    "consensus_distance": RowFormat("consensus distance", ".3g", averaged=True),
+    "topology": RowFormat("topology"),
+    "averaging": RowFormat("averaging"),
+    "optim": RowFormat("optimizer"),
+    "lr": RowFormat("learning rate", "g"),
+    "embedding_scale": RowFormat("embedding scale", "g"),
+    "workers": RowFormat("workers"),
+    "steps": RowFormat("steps", ","),
+    "tokens": RowFormat("tokens", ",.0f", averaged=True),
+    "seed": RowFormat("seeds"),
 }
 _WITHOUT_TRAINING = ("bleu", "bleu_p_value", "meteor", "meteor_p_value", "val_loss", "steps")
 _TIMES = ("seconds", "step_seconds")
 
 
-def cell(method: Method, key: str) -> str:
+def format_cell(method: Method, key: str) -> str:
     """Format one value of a method, as mean ± standard deviation where seeds differ."""
     row, values, first = ROWS[key], method.values(key), method.runs[0]
     if not values or (not first.trained and key not in _WITHOUT_TRAINING):
@@ -59,19 +59,21 @@ def cell(method: Method, key: str) -> str:
     if not row.averaged:
         shown = values if key.endswith("p_value") else dict.fromkeys(values)
         return ", ".join(format(value, row.format) for value in shown)
-    text = _mean_and_sd(row, statistics.fmean(values), statistics.stdev(values) if len(values) > 1 else None)
+    text = _format_mean_and_sd(
+        row, statistics.fmean(values), statistics.stdev(values) if len(values) > 1 else None
+    )
     return text if len(values) == len(method.runs) else f"{text} ({len(values)} of {len(method.runs)} seeds)"
 
 
-def _mean_and_sd(row: Row, mean: float, sd: float | None) -> str:
+def _format_mean_and_sd(row: RowFormat, mean: float, sd: float | None) -> str:
     return " ± ".join(format(value * row.scale, row.format) for value in ((mean, sd) if sd else (mean,)))
 
 
-def _heading(key: str, computed: bool) -> str:
+def _format_heading(key: str, computed: bool) -> str:
     return ROWS[key].heading + (" (computed)" if computed and key in _TIMES else "")
 
 
-def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
+def _build_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
     result = Table(header_style="bold")
     for number, heading in enumerate(headings):
         result.add_column(Text(heading), justify="right" if number else "left", overflow="fold")
@@ -87,27 +89,29 @@ def table(runs: Sequence[Finished | Method], computed: bool = False) -> Table:
     for key in ROWS:
         # The time to a loss is only in the JSON: a method as good as the baseline misses it every other time.
         if key != TIME_TO_LOSS and any(method.values(key) for method in methods):
-            rows.append([_heading(key, computed), *(cell(method, key) for method in methods)])
+            rows.append([_format_heading(key, computed), *(format_cell(method, key) for method in methods)])
             if key == "val_loss" and len(methods) > 1:
-                rows.append(["  against the baseline", "", *(_gap(each, methods[0]) for each in methods[1:])])
-    return _table(["", *(method.label for method in methods)], rows)
+                rows.append(
+                    ["  against the baseline", "", *(_format_gap(each, methods[0]) for each in methods[1:])]
+                )
+    return _build_table(["", *(method.label for method in methods)], rows)
 
 
-def _gap(method: Method, baseline: Method) -> str:
-    gap = loss_gap(method, baseline)
+def _format_gap(method: Method, baseline: Method) -> str:
+    gap = compute_loss_gap(method, baseline)
     if gap is None:
         return _MISSING
-    return "level" if is_level(method, baseline) else f"{100 * gap:+.1f} %"
+    return "level" if ties_with_baseline(method, baseline) else f"{100 * gap:+.1f} %"
 
 
-def paper_table(methods: Sequence[Method], computed: bool = False) -> Table:
-    """Return our figures beside the published ones."""
+def build_paper_table(methods: Sequence[Method], computed: bool = False) -> Table:
+    """Return a table of our results next to the published ones."""
     rows = [
         [
-            f"{_heading(figure.metric, computed)}, {method.label}",
-            cell(method, figure.metric),
-            _mean_and_sd(ROWS[figure.metric], figure.mean, figure.sd),
+            f"{_format_heading(figure.metric, computed)}, {method.label}",
+            format_cell(method, figure.metric),
+            _format_mean_and_sd(ROWS[figure.metric], figure.mean, figure.sd),
         ]
-        for method, figure in paper.matching(methods)
+        for method, figure in paper.match_figures(methods)
     ]
-    return _table(["", "here", "paper*"], rows)
+    return _build_table(["", "here", "paper*"], rows)

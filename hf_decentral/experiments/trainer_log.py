@@ -21,26 +21,26 @@ class MetricsLog(StepTimer):
     """Times the steps, and writes a line for every log entry, validation and checkpoint."""
 
     def begin(self, args: Any, state: Any) -> None:
-        """Start the file; a resumed run keeps the lines, seconds and bytes up to its checkpoint."""
+        """Start metrics.jsonl; a resumed run keeps the lines and totals up to its checkpoint."""
         if state.is_world_process_zero:
             mark_unfinished(Path(args.output_dir))
             self.meter.resume(truncate_metrics(Path(args.output_dir), state.global_step))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Start the file."""
+        """Start metrics.jsonl."""
         self.begin(args, state)
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Write a training or validation loss."""
         values = {_COLUMNS[name]: value for name, value in kwargs["logs"].items() if name in _COLUMNS}
         if values:
-            self._write(args, state, values)
+            self._append_line(args, state, values)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Write the totals from which a resumed run counts on."""
-        self._write(args, state, {})
+        """Write the totals of time and bytes, from which a resumed run continues counting."""
+        self._append_line(args, state, {})
 
-    def _write(self, args: Any, state: Any, values: Mapping[str, Any]) -> None:
+    def _append_line(self, args: Any, state: Any, values: Mapping[str, Any]) -> None:
         if state.is_world_process_zero:
             line = {"step": state.global_step, **self.meter.totals(), **values}
             append_metrics(Path(args.output_dir), line)

@@ -1,4 +1,4 @@
-"""An unmodified Accelerate loop with plain All-Reduce: it trains and saves as stock, and gets a report."""
+"""Add a run report, and checkpoints on every disk, to an unmodified Accelerate loop with plain All-Reduce."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ class PlainLoop:
             SyncConfig(processes, hosts=hosts, comm_timeout=settings.comm_timeout)
         )
         self._report = RunReport(self._handler, settings, log_to_trackers(accelerator))
-        self._whole = not launch.is_sharded(accelerator)
+        self._unsharded = not launch.is_sharded(accelerator)
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
-        if processes > 1 and self._whole:
+        if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
             self._rendezvous = Rendezvous(f"plain loop {next(_serial)}", grace)
             self._rendezvous.watch(accelerator, self._handler)
@@ -59,17 +59,20 @@ class PlainLoop:
             setattr(accelerator, name, partial(method, getattr(accelerator, name)))
 
     def _prepare(self, prepare: Method, *args: Any, **kwargs: Any) -> Any:
+        """Prepare as usual, then register the new models and optimizers with the handler and the report."""
         accelerator, handler = self._accelerator, self._handler
         prepared = prepare(*args, **kwargs)
         items = prepared if isinstance(prepared, tuple) else (prepared,)
         for model in (item for item in items if isinstance(item, nn.Module)):
             # One process alone may prepare a model for evaluation, which is then not wrapped.
             wrapped = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
-            if (wrapped or accelerator.num_processes == 1 or not self._whole) and model not in handler.models:
+            if (
+                wrapped or accelerator.num_processes == 1 or not self._unsharded
+            ) and model not in handler.models:
                 self._report.start(model, accelerator.device, launch.is_sharded(accelerator))
                 handler.prepare_model(model)
         for held in accelerator._optimizers:
-            if held.optimizer not in handler.optimizers and self._whole:
+            if held.optimizer not in handler.optimizers and self._unsharded:
                 handler.prepare_optimizer(held.optimizer, handler.models)
         return prepared
 
@@ -92,7 +95,7 @@ class PlainLoop:
         return dist.is_initialized() and self._rendezvous.all_arrive(f"{name}/{call_site()}", 0)
 
     def _save_state(self, save: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Save as stock, once on every disk."""
+        """Save Accelerate's own checkpoint, once on every disk."""
         accelerator, project = self._accelerator, self._accelerator.project_configuration
         automatic = project.automatic_checkpoint_naming
         if self._report.hosts == 1 or not (automatic or output_dir is not None):
@@ -121,7 +124,7 @@ class PlainLoop:
             project.save_on_each_node = given
 
     def _check_folder(self, models: list[nn.Module], folder: str) -> None:
-        """Refuse to load the last checkpoint of each host if they stopped at different ones."""
+        """Raise if hosts are about to load differently numbered checkpoints."""
         if self._report.hosts > 1 and self._all_arrive("load"):
             name = Path(folder).name
             numbered_name = (

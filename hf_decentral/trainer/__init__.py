@@ -1,4 +1,4 @@
-"""The Trainer of transformers with workers that average with neighbours."""
+"""Drop-in Trainers of transformers that train with gossip or quantized All-Reduce."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Training arguments with the settings of decentralized training, beside all those of transformers.
+"""``TrainingArguments`` extended by the settings of decentralized training.
 
-``--optim`` takes every name of transformers, and ours.
+``--optim`` accepts every optimizer of transformers, and those of this package.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ logger = logging.getLogger(__name__)
 
 @dataclass(repr=False)
 class DecentralizedArguments(SettingFlags):
-    """The arguments beyond those of transformers; ``--help`` explains each.
+    """The arguments that this package adds to ``TrainingArguments``; ``--help`` explains each.
 
-    What is left out comes from the environment (``DECENTRAL_TOPOLOGY`` ...), the file named by
-    ``DECENTRAL_CONFIG``, or the file of ``accelerate launch``. Where no topology is named, an optimizer of
-    transformers stays under All-Reduce, and one of ours gossips on ``aer``.
+    Settings that are not given come from the environment (``DECENTRAL_TOPOLOGY`` ...), the file named by
+    ``DECENTRAL_CONFIG``, or the file of ``accelerate launch``. Without a topology, an optimizer of
+    transformers uses All-Reduce, and one of this package gossips on ``aer``.
     """
 
     optim: str = option(
@@ -46,7 +46,7 @@ class DecentralizedArguments(SettingFlags):
         "number of workers."
     )
     save_workers: bool = option(
-        "Whether checkpoints have each worker's weights, moments and random numbers besides the consensus, "
+        "Whether checkpoints hold each worker's weights, optimizer and random state besides the consensus, "
         "so that training resumes bit for bit; also with --save_only_model.",
         True,
     )
@@ -58,10 +58,10 @@ class DecentralizedArguments(SettingFlags):
     def __post_init__(self) -> None:
         adopt_optimizer(self)
         name = parse_optimizer_name(self.optim)
-        resolve_arguments(self)  # settings that do not go together end here already
+        resolve_arguments(self)  # reject conflicting settings early
         if not getattr(self, "use_cpu", False):
             self.use_cpu = use_cpu(getattr(self, "ddp_backend", None))
-        ours = is_ours(name)
+        ours = is_our_optimizer(name)
         # Transformers would refuse a name that it does not know.
         self.optim = "adamw_torch" if ours else name
         super().__post_init__()  # TrainingArguments comes next in the classes below
@@ -69,13 +69,13 @@ class DecentralizedArguments(SettingFlags):
             self.optim = name
 
     def __repr__(self) -> str:
-        return str(self)  # transformers hides tokens of the hub there
+        return str(self)  # its __str__ hides Hub tokens
 
     def set_optimizer(self, name: Any = "adamw_torch", **others: Any) -> Any:
-        """As in transformers, for our names too."""
+        """Set the optimizer and its hyperparameters; also accepts this package's optimizer names."""
         name = parse_optimizer_name(name)
-        super().set_optimizer("adamw_torch" if is_ours(name) else name, **others)
-        if is_ours(name):
+        super().set_optimizer("adamw_torch" if is_our_optimizer(name) else name, **others)
+        if is_our_optimizer(name):
             self.optim = name
         return self
 
@@ -92,15 +92,15 @@ class DecentralizedSeq2SeqTrainingArguments(  # type: ignore[misc]
     """``transformers.Seq2SeqTrainingArguments`` with the settings of :class:`DecentralizedArguments`."""
 
 
-def _name(optim: Any) -> str:
+def _get_optimizer_name(optim: Any) -> str:
     return str(getattr(optim, "value", optim))  # transformers may hold a member of its enumeration
 
 
 def adopt_optimizer(args: Any) -> None:
-    """Replace the default optimizer by an algorithm's, and say so: the default may have been spelled out."""
+    """Replace the default ``--optim`` by the algorithm's own; warn, since the user may have typed it."""
     run = resolve_settings(read_flags(args))
     algorithm = run.build_algorithm()
-    if algorithm is None or _name(args.optim) != str(TrainingArguments.default_optim):
+    if algorithm is None or _get_optimizer_name(args.optim) != str(TrainingArguments.default_optim):
         return
     name = algorithm.optimizer
     message = (
@@ -116,31 +116,33 @@ def adopt_optimizer(args: Any) -> None:
 
 def may_revert_optimizer(args: Any) -> bool:
     """Return whether an algorithm has replaced the default optimizer by one that cannot read its state."""
-    name = _name(args.optim)
+    name = _get_optimizer_name(args.optim)
     return name == getattr(args, "_adopted_optim", None) and "amsgrad" not in table.list_settings(name)
 
 
 def revert_optimizer(args: Any) -> None:
-    """Go back to the default optimizer, with which release c773a21 trained such an algorithm."""
-    warn_once(f"The checkpoint holds the state of AdamW, which replaces --optim {_name(args.optim)}.")
+    """Switch back to the default optimizer, which release c773a21 used for such algorithms."""
+    warn_once(
+        f"The checkpoint holds the state of AdamW, which replaces --optim {_get_optimizer_name(args.optim)}."
+    )
     args.optim = OptimizerNames(TrainingArguments.default_optim)
 
 
 def parse_optimizer_name(optim: Any) -> str:
-    """The name of an optimizer, as its table has it."""
-    name = _name(optim).lower()
+    """Return an optimizer's name in lower case; raise if it is unknown."""
+    name = _get_optimizer_name(optim).lower()
     if name not in STOCK and name not in table.names():
         raise unknown_name("optimizer --optim", optim, {*STOCK, *table.names()})
     return name
 
 
-def is_ours(optim: Any) -> bool:
-    """True where transformers has no optimizer of this name; ``sgd`` is theirs, ``dsgd`` ours."""
-    return _name(optim) not in STOCK
+def is_our_optimizer(optim: Any) -> bool:
+    """Return whether an optimizer comes from this package (``dsgd``) and not from transformers (``sgd``)."""
+    return _get_optimizer_name(optim) not in STOCK
 
 
-def class_and_settings(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
-    """What ``Trainer.get_optimizer_cls_and_kwargs`` returns, for a name of ours; ``optim_args`` wins."""
+def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
+    """Return the class and keyword arguments of one of our optimizers; ``optim_args`` takes precedence."""
     name, run = parse_optimizer_name(args.optim), resolve_arguments(args)
     row, known = table.get_row(name), table.list_settings(name)
     values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
@@ -148,21 +150,21 @@ def class_and_settings(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
         values |= {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
         values |= {setting: getattr(run, setting) for setting in table.WINDOW}
     values = {setting: value for setting, value in values.items() if setting in known}
-    values |= _optim_args(args.optim_args)
+    values |= _parse_optim_args(args.optim_args)
     table.check_settings(name, values)
-    # The Trainer calls such a thing with the model.
+    # The Trainer treats this as a factory, and calls it with the model.
     return partial(partial, table.build, name) if row.from_model else row.make, values
 
 
-def _optim_args(text: str | None) -> dict[str, Any]:
-    """``"momentum=0.9,nesterov=True"`` as values."""
+def _parse_optim_args(text: str | None) -> dict[str, Any]:
+    """Parse a string such as ``"momentum=0.9,nesterov=True"`` into a dict."""
     values: dict[str, Any] = {}
     for part in filter(str.strip, (text or "").split(",")):
         name, equals, value = map(str.strip, part.partition("="))
         if not equals or not name:
             raise SettingsError(
                 f"--optim_args is {str(text)!r}",
-                f"expected NAME=VALUE, by commas; {part!r} is none",
+                f"expected comma-separated NAME=VALUE pairs, but found {part!r}",
                 "write for example --optim_args momentum=0.9,nesterov=True",
             )
         try:
@@ -173,27 +175,26 @@ def _optim_args(text: str | None) -> dict[str, Any]:
 
 
 def resolve_arguments(args: TrainingArguments) -> Settings:
-    """How a run with these arguments (ours, or those of transformers) averages, and who said so."""
+    """Return the run's settings and their sources, from our or transformers' training arguments."""
     run = resolve_settings(read_flags(args))
-    return run if is_ours(args.optim) else default_to_all_reduce(run)
+    return run if is_our_optimizer(args.optim) else default_to_all_reduce(run)
 
 
 def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
-    """The plugin of a run with these arguments, not yet attached."""
+    """Return an unattached plugin for these training arguments."""
     plugin = DecentralizedPlugin(**read_flags(args))
     plugin.settings = resolve_arguments(args)
     return plugin
 
 
-def warn_where_stock(plugin: DecentralizedPlugin, args: TrainingArguments) -> None:
-    """Say on worker 0 that the workers train with All-Reduce, where nobody has asked for that, and that the
-    stock Trainer leaves out the weights."""
+def warn_of_fallbacks(plugin: DecentralizedPlugin, args: TrainingArguments) -> None:
+    """Warn on rank 0 if the run falls back to All-Reduce, or if FSDP will save no model file."""
     named = plugin.settings.is_given("topology") or plugin.averaging != Settings.averaging
     if not plugin.gossips and not named and plugin.workers > 1 and args.process_index == 0:
         logger.warning(
-            "nobody named a topology, so --optim %s stays with All-Reduce; with --topology aer the workers "
+            "no topology was given, so --optim %s uses All-Reduce; with --topology aer the workers "
             "average with neighbours",
-            _name(args.optim),
+            _get_optimizer_name(args.optim),
         )
     sharding = getattr(plugin.accelerator.state, "fsdp_plugin", None)
     kind = str(getattr(sharding, "state_dict_type", ""))

@@ -1,4 +1,4 @@
-"""The mean of all workers while a Trainer's model is judged or saved, and what its log says of them."""
+"""Evaluate and save a Trainer's model at the mean of all workers, and log per-worker metrics."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.plugin.meter import Meter, estimate_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.lockstep import gather_for
+from hf_decentral.trainer.lockstep import make_checked_gather
 
 
 class StepTimer(TrainerCallback):
@@ -23,13 +23,13 @@ class StepTimer(TrainerCallback):
         self._running = False
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Go on after what was not a step."""
+        """Start the timer, if it is paused."""
         if not self._running:
             self.meter.start(state.global_step)
             self._running = True
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Stop before what is not a step. Not for a log entry: stopping waits for the gossip exchange."""
+        """Pause before an evaluation or checkpoint; not for a log entry, since pausing waits for gossip."""
         if self._running and (control.should_evaluate or control.should_save or control.should_training_stop):
             self.meter.stop(state.global_step)
             self._running = False
@@ -37,67 +37,75 @@ class StepTimer(TrainerCallback):
             self.meter.lap(state.global_step)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Stop before an epoch's evaluation or checkpoint."""
+        """Pause before an epoch's evaluation or checkpoint."""
         self.on_step_end(args, state, control)
 
 
-class Report:
-    """What a Trainer's log says of the workers; ``losses`` are theirs, for the next line."""
+class WorkerMetrics:
+    """Collects the per-worker metrics for the Trainer's next log entry; ``losses`` has one per worker."""
 
     def __init__(self) -> None:
         self.losses: list[float] = []
-        self._shares: list[float] = []  # of each worker, summed over the steps since the last line
+        self._shares: list[float] = []  # of each worker, summed over the steps since the last entry
         self._steps = 0
         self._before = (0.0, 0.0)
         self._logged: object = None  # the last choice of the topology auto
 
-    def begin(self, plugin: DecentralizedPlugin) -> None:
-        """Count bytes and seconds from now on."""
+    def reset(self, plugin: DecentralizedPlugin) -> None:
+        """Start counting sent bytes and waiting time."""
         self._before = (plugin.sent_bytes, plugin.waited_seconds)
         self._shares, self._steps = [], 0
 
-    def note_tokens(self, counts: list[int]) -> None:
+    def record_tokens(self, counts: list[int]) -> None:
         """Record the workers' tokens in a step: the Trainer scales each one's loss by its share of them."""
         shares = [len(counts) * count / (sum(counts) or 1) for count in counts]
         self._shares = [a + b for a, b in zip_longest(self._shares, shares, fillvalue=0.0)]
         self._steps += 1
 
-    def line(self, plugin: DecentralizedPlugin, distance: bool) -> dict[str, Any]:
-        """What to add to the next line. Collective with ``distance``, the consensus distance.
+    def collect_metrics(self, plugin: DecentralizedPlugin, distance: bool) -> dict[str, Any]:
+        """Return the metrics to add to a log entry. Collective if the consensus ``distance`` is requested.
 
-        The first line after the choice of ``--topology auto`` also has what was chosen.
+        The first entry after ``--topology auto`` has decided also names its choice.
         """
         shares = [total / self._steps for total in self._shares] or [1.0] * len(self.losses)
         losses = [
             loss / share for loss, share in zip(self.losses, shares, strict=True) if share
         ] or self.losses
-        line: dict[str, Any] = {"loss_worker_min": min(losses), "loss_worker_max": max(losses)}
+        metrics: dict[str, Any] = {"loss_worker_min": min(losses), "loss_worker_max": max(losses)}
         self.losses, self._shares, self._steps = [], [], 0
         if distance:
-            line["consensus_distance"] = estimate_distance(plugin)
-        line["sent_bytes"] = plugin.sent_bytes - self._before[0]
-        line["waited_seconds"] = plugin.waited_seconds - self._before[1]
+            metrics["consensus_distance"] = estimate_distance(plugin)
+        metrics["sent_bytes"] = plugin.sent_bytes - self._before[0]
+        metrics["waited_seconds"] = plugin.waited_seconds - self._before[1]
         if plugin.auto is not None and plugin.auto.chosen not in (None, self._logged):
             self._logged = plugin.auto.chosen
-            line |= {"topology": plugin.topology, "averaging": plugin.averaging}
-        return line
+            metrics |= {"topology": plugin.topology, "averaging": plugin.averaging}
+        return metrics
 
 
 class Consensus:
-    """The mean of all workers, in the place of a model's weights; nested contexts average once."""
+    """Swaps the mean of all workers into a model; nested contexts average only once."""
 
     def __init__(self, plugin: DecentralizedPlugin) -> None:
         self._plugin = plugin
         self._inside = False
-        self._united: tuple[int, ...] | None = None  # versions of the parameters that are equal everywhere
+        self._synchronized: tuple[int, ...] | None = (
+            None  # versions of the parameters that are equal everywhere
+        )
 
     @contextmanager
-    def of(self, model: nn.Module, what: str) -> Iterator[None]:
-        """The model holds the mean. Collective, unless every worker has it already."""
-        if self._inside or not self._plugin.exchanges_parameters(model) or self._united == _versions(model):
+    def averaged(self, model: nn.Module, operation: str) -> Iterator[None]:
+        """Hold the mean in the model inside this context. Collective, unless workers are already equal."""
+        if (
+            self._inside
+            or not self._plugin.exchanges_parameters(model)
+            or self._synchronized == _get_versions(model)
+        ):
             yield
             return
-        gather_for(self._plugin, what)(None)
+        make_checked_gather(self._plugin, operation)(
+            None
+        )  # fails clearly if only some workers made this call
         with self._plugin.averaged(model):
             self._inside = True
             try:
@@ -106,14 +114,15 @@ class Consensus:
                 self._inside = False
 
     def average_parameters(self, model: nn.Module) -> None:
-        """Give every worker the mean, for good. Collective."""
+        """Permanently replace every worker's weights by the mean. Collective."""
         self._plugin.average_parameters()
         self.mark_synchronized(model)
 
     def mark_synchronized(self, model: nn.Module | None) -> None:
-        """Remember that all workers have the same weights now; None: that they train again."""
-        self._united = None if model is None else _versions(model)
+        """Record that all workers now have this model's weights; None clears that when training starts."""
+        self._synchronized = None if model is None else _get_versions(model)
 
 
-def _versions(model: nn.Module) -> tuple[int, ...]:
+def _get_versions(model: nn.Module) -> tuple[int, ...]:
+    """Return the parameters' version counters, which change with every in-place update."""
     return tuple(p._version for p in model.parameters())

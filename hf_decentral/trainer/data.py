@@ -1,4 +1,4 @@
-"""The data that workers train on: each has its part, and all take the same steps."""
+"""Split the training data between workers so that all of them take the same steps."""
 
 from __future__ import annotations
 
@@ -24,46 +24,45 @@ from hf_decentral.errors import DataError
 logger = logging.getLogger(__name__)
 
 
-def begin_alike(args: Any, data: Any, gather: Gather) -> None:
-    """See that every worker has something to train on, and let all write to one folder. Collective.
+def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
+    """Check that every worker has training data, and agree on one ``output_dir``. Collective.
 
-    A folder named after the time may differ between workers: that of worker 0 counts, or of the first worker
-    of a host that writes for itself or cannot see that folder.
+    A folder named after the current time may differ between workers. Worker 0's is used, except on hosts that
+    save for themselves or cannot see it: these use their first worker's.
     """
-    every = gather((has_length(data) and len(data) == 0, args.output_dir))
-    if any(empty for empty, _ in every):
-        workers = ", ".join(str(worker) for worker, (empty, _) in enumerate(every) if empty)
-        who = f"workers {workers} of {len(every)}" if len(every) > 1 else "this run"
+    gathered = gather((has_length(data) and len(data) == 0, args.output_dir))
+    if any(empty for empty, _ in gathered):
+        workers = ", ".join(str(worker) for worker, (empty, _) in enumerate(gathered) if empty)
+        who = f"workers {workers} of {len(gathered)}" if len(gathered) > 1 else "this run"
         raise DataError(
             f"train_dataset holds no rows ({who})",
             "at least one row for each worker",
-            "look at what was loaded, and whether a filter has dropped everything",
+            "check what was loaded, and whether a filter has dropped everything",
         )
-    if len(every) == 1:
+    if len(gathered) == 1:
         return
-    apart = args.save_on_each_node or not os.path.isdir(every[0][1])  # worker 0 has created its folder
-    first = args.process_index - args.local_process_index if apart else 0
-    folder = every[first][1]
+    separate = args.save_on_each_node or not os.path.isdir(gathered[0][1])  # worker 0 has created its folder
+    first = args.process_index - args.local_process_index if separate else 0
+    folder = gathered[first][1]
     if folder != args.output_dir:
-        logger.warning("output_dir is %r here; %r of worker %d counts", args.output_dir, folder, first)
+        logger.warning("output_dir is %r here; using %r of worker %d", args.output_dir, folder, first)
         args.output_dir = folder
 
 
-def mean_inside(items: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
-    """The mean number of items over the processes that share a model, whose gradients FSDP2 averages.
-    Collective among them."""
+def average_over_shard_group(items: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
+    """Return the mean item count over the shard group, whose gradients FSDP2 averages. Collective there."""
     group = accelerator.torch_device_mesh["dp_shard_cp"].get_group()
     total = items.to(accelerator.device, torch.float32)
     dist.all_reduce(total, group=group)
     return total / dist.get_world_size(group)
 
 
-def same_rows(loader: Any, gather: Gather) -> None:
-    """See that all workers evaluate the same data, of which Accelerate gives each its part. Collective."""
-    check_same("the data to evaluate", gather(_size(loader)))
+def check_same_eval_data(loader: Any, gather: Gather) -> None:
+    """Check that all workers evaluate data of the same size, which Accelerate shards. Collective."""
+    check_same("the data to evaluate", gather(_describe_size(loader)))
 
 
-def _size(loader: Any) -> str:
+def _describe_size(loader: Any) -> str:
     if not has_length(loader):
         return "batches of unknown number"
     batches = f"{len(loader)} batch{'es' * (len(loader) != 1)}"
@@ -71,14 +70,14 @@ def _size(loader: Any) -> str:
     return batches + rows
 
 
-def common_schedule(gather: Gather, schedule: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The schedule of the worker with the fewest batches, for all. Collective.
+def agree_on_schedule(gather: Gather, schedule: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the schedule of the worker with the fewest batches, on all workers. Collective.
 
     A schedule is what ``Trainer.set_initial_training_values`` returns: epochs, steps in an epoch, examples,
     training samples, batch size, batches in an epoch, steps.
     """
-    every = gather((schedule[5], schedule[0], schedule[1], schedule[6]))
-    batches, fewest = [count for count, *_ in every], min(every)
+    gathered = gather((schedule[5], schedule[0], schedule[1], schedule[6]))
+    batches, fewest = [count for count, *_ in gathered], min(gathered)
     if fewest[0] == 0:
         workers = [worker for worker, count in enumerate(batches) if count == 0]
         raise DataError(
@@ -87,32 +86,32 @@ def common_schedule(gather: Gather, schedule: tuple[Any, ...]) -> tuple[Any, ...
             "give more data, or lower per_device_train_batch_size or the number of workers; "
             "dataloader_drop_last=True drops what does not fill a batch on every worker",
         )
-    if fewest == every[0] == max(every):
+    if fewest == gathered[0] == max(gathered):
         return schedule
     logger.warning("workers have %s batches; each epoch ends for all after %d", batches, fewest[0])
     count, epochs, updates, steps = fewest
     return (epochs, updates, *schedule[2:5], count, steps)
 
 
-class CommonEnd:
-    """Data of unknown length ends on all workers at the same step: when the first one has no more.
+class StreamEndGuard:
+    """Ends data of unknown length on all workers at the same step, as soon as one runs out.
 
-    ``trained`` says whether a step was taken, here or in the run that goes on.
+    ``trained`` is True once a step was taken, in this run or in the one that it resumes.
     """
 
     def __init__(self, gather: Gather) -> None:
         self._gather = gather
-        self._over: Any = None
+        self._exhausted: Any = None
         self._warned = False
         self.trained = False
 
-    def take(self, iterator: Iterator[Any], number: int) -> list[Any]:
-        """The batches of one step, or none once a worker has too few for it. Collective.
+    def take_batches(self, iterator: Iterator[Any], number: int) -> list[Any]:
+        """Return the batches of one step, or an empty list once any worker has too few. Collective.
 
         Raises:
-            DataError: on every worker, where one has too few for the first step of all.
+            DataError: on every worker, if one has too few batches for the run's first step.
         """
-        if iterator is self._over:
+        if iterator is self._exhausted:
             return []
         batches = list(islice(iterator, number))
         counts = self._gather(len(batches))
@@ -130,21 +129,21 @@ class CommonEnd:
             self._warned = True
             logger.warning(
                 "worker %d has no more data, which ends the epoch for all; rows of this one are left out. "
-                "With shards of equal length none are",
+                "Shards of equal length avoid that",
                 counts.index(min(counts)),
             )
-        self._over = iterator
+        self._exhausted = iterator
         return []
 
 
-def place_in_stream(checkpoint: str, accumulation: int, max_steps: int) -> tuple[int, int]:
-    """The epoch in which a run goes on, and the batches of it that are done.
+def find_stream_position(checkpoint: str, accumulation: int, max_steps: int) -> tuple[int, int]:
+    """Return the epoch at which a run on a stream resumes, and how many of its batches to skip.
 
-    On data of unknown length the Trainer takes all steps for those of a first epoch that never ends: a run
-    that stopped in a later one would read other rows than the one that went on.
+    On data of unknown length the stock Trainer counts all steps as part of the first epoch, so a run that
+    stopped in a later one would resume at the wrong rows.
 
     Returns:
-        The epoch, from 0, and a number of batches of this worker: all of an epoch where no step is left.
+        The epoch, from 0, and this worker's batches to skip: the whole epoch if no step is left.
     """
     state = TrainerState.load_from_json(str(Path(checkpoint) / TRAINER_STATE_NAME))
     if state.global_step >= max_steps:
@@ -154,10 +153,10 @@ def place_in_stream(checkpoint: str, accumulation: int, max_steps: int) -> tuple
     return int(epoch), round(part * state.max_steps * accumulation)
 
 
-class ByRow(IterableDataset[Any]):
-    """A stream that Accelerate splits by row, since it does not see the shards.
+class RowShardedStream(IterableDataset[Any]):
+    """Hides a stream's shards, so that Accelerate splits it by row.
 
-    Of 3 shards it would give 2 to the first of 2 workers. The epoch ends with the only one of the second, and
+    Of 3 shards Accelerate would give 2 to the first of 2 workers. The epoch ends when the second runs out, so
     the same third of the rows would never be read.
     """
 
@@ -168,14 +167,14 @@ class ByRow(IterableDataset[Any]):
         return iter(self._stream)
 
     def set_epoch(self, epoch: int) -> None:
-        """Shuffle as in this epoch."""
+        """Set the epoch, which seeds the stream's shuffling."""
         self._stream.set_epoch(epoch)
 
 
-def fairly_split(data: Any, workers: int) -> Any:
-    """The same data, of which Accelerate will give every worker as many shards, or as many rows."""
+def ensure_even_split(data: Any, workers: int) -> Any:
+    """Return the data, wrapped to be split by row if its shards do not divide among the workers."""
     uneven = isinstance(data, IterableDataset) and getattr(data, "n_shards", workers) % workers
-    return ByRow(data) if uneven else data
+    return RowShardedStream(data) if uneven else data
 
 
 def warn_if_epochs_changed(state: Any, per_epoch: int) -> None:

@@ -8,24 +8,24 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.checkpoint.disks import announce_disks, find_writers, staged
+from hf_decentral.checkpoint.disks import announce_disks, find_writers, stage_files
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.saving import save_where_asked
+from hf_decentral.trainer.saving import save_on_any_rank
 from hf_decentral.trainer.upstream import TrainerMixin
 
 logger = logging.getLogger(__name__)
 
 
 class SavesOnEachDisk(TrainerMixin):
-    """A Trainer mixin that decides ``args.should_save`` by disk, where the stock Trainer goes by rank."""
+    """A Trainer mixin that saves once per disk, whereas the stock Trainer decides by rank."""
 
     plugin: DecentralizedPlugin
     _writers: list[int] | None = None  # the first process of each disk; None leaves it to the stock Trainer
     _in_checkpoint = False
 
     def _find_disks(self) -> None:
-        """Find out who shares ``output_dir``. Collective."""
+        """Find the ranks that write to ``output_dir``, one for each disk. Collective."""
         plugin, folder = self.plugin, str(self.args.output_dir)
         if plugin.processes == 1:
             return
@@ -49,22 +49,22 @@ class SavesOnEachDisk(TrainerMixin):
     def _saving_by_disk(self) -> Iterator[None]:
         """Make ``args.should_save`` true on the first process of each disk, and on no other."""
         args = self.args
-        kind: Any = type(args)
+        args_class: Any = type(args)
         if self._writers is None or args.should_save == (writes := args.process_index in self._writers):
             yield
             return
         # A property of the class, so that the pickled training_args.bin stays as the user wrote it.
-        stock, defines_it = kind.should_save, "should_save" in vars(kind)
-        kind.should_save = property(lambda held: writes if held is args else stock.__get__(held))
+        stock, defines_it = args_class.should_save, "should_save" in vars(args_class)
+        args_class.should_save = property(lambda held: writes if held is args else stock.__get__(held))
         try:
             yield
         finally:
-            del kind.should_save
+            del args_class.should_save
             if defines_it:
-                kind.should_save = stock
+                args_class.should_save = stock
 
     def _save_on_each_disk(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Run ``_save_checkpoint``, also that of a subclass."""
+        """Run ``_save_checkpoint``, including a subclass's, with one writing rank per disk."""
         self._in_checkpoint = True
         try:
             with self._saving_by_disk():
@@ -73,22 +73,22 @@ class SavesOnEachDisk(TrainerMixin):
             self._in_checkpoint = False
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        """As stock, which deletes all checkpoints but the best under ``save_total_limit=1``."""
+        """Finish training, so that the final cleanup of ``save_total_limit=1`` runs on every disk."""
         with self._saving_by_disk():
             return super()._finalize_training(*args, **kwargs)
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
-        """As stock; also on other hosts than the first, if they are to have the weights."""
+        """Save the model on every rank with ``args.should_save``, not only on the first host."""
         args = self.args
         if not args.should_save or (self.plugin.handler.is_stock and launch.is_sharded(self.accelerator)):
             super()._save(output_dir, state_dict)
             return
         plain = self.accelerator.unwrap_model(self.model, keep_torch_compile=False)
         with ExitStack() as stack:
-            stack.enter_context(save_where_asked(plain))
+            stack.enter_context(save_on_any_rank(plain))
             if args.process_index > 0 and not self._in_checkpoint:
                 # Other hosts may write to this folder too, and save_model() need not be collective.
-                output_dir = str(stack.enter_context(staged(Path(output_dir or str(args.output_dir)))))
+                output_dir = str(stack.enter_context(stage_files(Path(output_dir or str(args.output_dir)))))
             if state_dict is None and not self.plugin.handler.is_stock:
                 state_dict = plain.state_dict()
             super()._save(output_dir, state_dict)

@@ -1,4 +1,4 @@
-"""What changes in a Trainer that trains with a lighthouse: a few methods of that one object."""
+"""Adapt one Trainer instance to a lighthouse run, in which hosts leave and join."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ _WRAPPED = (
     *("get_train_dataloader", "training_step"),
 )
 _UNSUPPORTED = {
-    "load_best_model_at_end": "the best checkpoint may lie on a host that was lost",
+    "load_best_model_at_end": "the best checkpoint may be on a host that was lost",
     "auto_find_batch_size": "all hosts take the same steps",
-    "ignore_data_skip": "a host that joins continues at the place of the others in the epoch",
+    "ignore_data_skip": "a host that joins continues at the others' position in the epoch",
 }
 _SAME_ARGUMENTS = (
     *("learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "max_grad_norm"),
@@ -47,15 +47,15 @@ _trained_in: set[str] = set()  # folders whose earlier results are this process'
 
 
 class _HostAgreement(TrainerCallback):
-    """Keeps hosts in agreement where each acts alone: at evaluations and checkpoints."""
+    """Keeps hosts consistent at evaluations and checkpoints, which each of them runs alone."""
 
-    def __init__(self, handler: ElasticHandler, all_evaluate: Callable[[], bool]) -> None:
-        self._handler, self._all_evaluate = handler, all_evaluate
+    def __init__(self, handler: ElasticHandler, is_evaluation_scheduled: Callable[[], bool]) -> None:
+        self._handler, self._is_evaluation_scheduled = handler, is_evaluation_scheduled
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
-        """Share the metric, so that early stopping and plateau schedules decide alike."""
+        """Average the metric over hosts, so that early stopping and plateau schedules agree."""
         name = f"eval_{str(args.metric_for_best_model).removeprefix('eval_')}"
-        if self._handler.joined and name in metrics and self._all_evaluate():
+        if self._handler.joined and name in metrics and self._is_evaluation_scheduled():
             metrics[name] = self._handler.mean(float(metrics[name]))
 
     def on_save(self, *_: Any, **__: Any) -> None:
@@ -64,7 +64,10 @@ class _HostAgreement(TrainerCallback):
 
 
 class ElasticTraining:
-    """Lets a Trainer join a run at any step, without leaving ``train``."""
+    """Wraps a Trainer's methods so that it can join a run at any step, without leaving ``train``.
+
+    Each wrapper is named after the method that it wraps, and takes that method as its first argument.
+    """
 
     def __init__(self, trainer: Any, handler: ElasticHandler) -> None:
         self._trainer, self._handler = trainer, handler
@@ -74,30 +77,32 @@ class ElasticTraining:
         self._output = trainer.args.output_dir
         self._checkpoints = CheckpointDir(self._output, TRAINER_PREFIX)
         self._slot_checkpoints = self._checkpoints.get_slot(handler.elastic.slot)
-        self._own = str(self._slot_checkpoints.root)
+        self._slot_folder = str(self._slot_checkpoints.root)
         self._resume: Any = None
         self._saved = self._epoch = 0
         self._rows: dict[str, str] = {}
-        trainer.callback_handler.callbacks.insert(0, _HostAgreement(handler, self._all_evaluate))
+        trainer.callback_handler.callbacks.insert(0, _HostAgreement(handler, self._is_evaluation_scheduled))
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
     def _train(
         self, train: Method, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
+        """Train in this slot's folder, and leave the run afterwards."""
         trainer, handler = self._trainer, self._handler
         if trial is not None:
             raise unsupported("a hyperparameter search", "all hosts train one model")
-        self._resume, self._saved = resume_from_checkpoint, self._saved_step()
+        self._slot_checkpoints.recover(trainer.args.process_index, handler.gather)
+        self._resume, self._saved = resume_from_checkpoint, self._find_saved_step()
         if resume_from_checkpoint in RESUME_LATEST:
             # A restarted host may have none, and the run may have begun without a lighthouse.
             latest = self._slot_checkpoints.find_latest(self._checkpoints)
             resume_from_checkpoint = str(latest) if latest else None
         check_indexed(trainer.train_dataset)
-        trainer.args.output_dir = self._own
+        trainer.args.output_dir = self._slot_folder
         try:
             self._rows = describe_rows(trainer.train_dataset)
-            Path(self._own).mkdir(parents=True, exist_ok=True)
+            Path(self._slot_folder).mkdir(parents=True, exist_ok=True)
             result = train(resume_from_checkpoint, None, *args, **kwargs)
         except BaseException:
             handler.slots = []  # the others train on, and one of them publishes
@@ -135,16 +140,16 @@ class ElasticTraining:
         return loader
 
     def _init_training_state(self, init: Method, *args: Any, **kwargs: Any) -> tuple[int, int]:
-        """The place in the data follows from the run's step, not from this host's checkpoint."""
+        """Start the loop at epoch 0: the position in the data follows from the step at which it joins."""
         init(*args, **kwargs)
         return 0, 0
 
     def _run_epoch(self, run_epoch: Method, **loop: Any) -> None:
-        """Run what remains of an epoch at the step of the other hosts, which may be nothing."""
+        """Join if necessary, then run the rest of the epoch from the other hosts' step."""
         trainer = self._trainer
         while True:
             if not self._handler.joined:
-                self._join(loop["train_dataloader"])
+                self._join_run(loop["train_dataloader"])
             epoch, done = divmod(trainer.state.global_step, loop["num_update_steps_per_epoch"])
             if epoch > loop["epoch"] or trainer.state.global_step >= trainer.state.max_steps:
                 return
@@ -160,7 +165,8 @@ class ElasticTraining:
             except LeftBehind as error:
                 logger.warning("%s Joining again.", str(error).splitlines()[0])
 
-    def _join(self, loader: Any) -> None:
+    def _join_run(self, loader: Any) -> None:
+        """Join the run, and take over its step and state."""
         trainer, state = self._trainer, self._trainer.state
         objects = {"the scheduler": trainer.lr_scheduler, "the Trainer": self}
         if trainer.accelerator.scaler is not None:
@@ -175,20 +181,20 @@ class ElasticTraining:
         if self._handler.started_run and step == 0 and self._resume:
             logger.warning("No host has a checkpoint to resume from. Starting at step 0.")
         self._saved = 0
-        self._handler.save_on_signal = partial(trainer._save_last, trainer.model, None)
-        _trained_in.add(self._own)
+        self._handler.save_on_signal = partial(trainer._save_before_exit, trainer.model, None)
+        _trained_in.add(self._slot_folder)
         # Logged losses are means over the steps that this host took.
         trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + step - counted
         trainer._globalstep_last_logged = step
         trainer._tr_loss.zero_()
 
-    def _saved_step(self) -> int:
+    def _find_saved_step(self) -> int:
         """Return the last step that an earlier launch saved in this slot; 1 for a model without checkpoints.
 
         Launchers restart hosts, and a script that looks for checkpoints in output_dir misses these.
         """
-        own = Path(self._own)
-        if self._own in _trained_in or not own.is_dir():
+        own = Path(self._slot_folder)
+        if self._slot_folder in _trained_in or not own.is_dir():
             return 0
         has_model = any(Path(folder, TRAINING_ARGS_NAME).exists() for folder in (own, self._output))
         return max(self._slot_checkpoints.list_complete(), default=int(has_model))
@@ -197,6 +203,8 @@ class ElasticTraining:
         """Normalize the loss by the tokens of all hosts, as under DDP."""
         trainer, handler = self._trainer, self._handler
         handler.begin_step(trainer.state.global_step)
+        if trainer.state.global_step + 1 == trainer.state.max_steps:
+            handler.request_replica_check()  # hosts compare only inside a step
         batches, tokens = get(*args, **kwargs)
         counts = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
         if isinstance(handler, ElasticAllReduce) and counts and trainer.args.average_tokens_across_devices:
@@ -213,7 +221,7 @@ class ElasticTraining:
         return step(*args, **kwargs) + handler.loss_offset
 
     def _load_rng_state(self, load: Method, checkpoint: str | None) -> None:
-        """Joining seeds the random numbers by slot and step."""
+        """Skip the saved random state: joining seeds the generators by slot and step."""
 
     def _finalize_training(self, finalize: Method, *args: Any, **kwargs: Any) -> Any:
         if self._handler.joined:
@@ -221,12 +229,17 @@ class ElasticTraining:
         return finalize(*args, **kwargs)
 
     def _evaluate(self, evaluate: Method, *args: Any, **kwargs: Any) -> Any:
-        if self._handler.joined and self._trainer.control.should_training_stop and not self._all_evaluate():
+        """Evaluate or predict with the mean of the hosts' weights."""
+        if (
+            self._handler.joined
+            and self._trainer.control.should_training_stop
+            and not self._is_evaluation_scheduled()
+        ):
             self._handler.finish()  # the others may train on, and would not answer
         with self._handler.averaged(self._trainer.model):
             return evaluate(*args, **kwargs)
 
-    def _all_evaluate(self) -> bool:
+    def _is_evaluation_scheduled(self) -> bool:
         """Return whether the schedule has an evaluation now; a host that stops early adds one of its own."""
         state, strategy = self._trainer.state, self._trainer.args.eval_strategy
         if strategy == "steps" and state.global_step % state.eval_steps == 0:
@@ -236,27 +249,31 @@ class ElasticTraining:
     _predict = _evaluate
 
     def _save_model(self, save: Method, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
-        """Hosts may share a disk, so only the publisher writes outside its slot's folder."""
+        """Save the model; only the publishing host writes outside its slot, since hosts may share a disk."""
         wanted = output_dir or self._output
-        if not self._handler.publishes and not Path(wanted).is_relative_to(self._own):
-            logger.warning("Only the publishing host saves to %s. This one saves to %s.", wanted, self._own)
-            output_dir = self._own
+        if not self._handler.publishes and not Path(wanted).is_relative_to(self._slot_folder):
+            logger.warning(
+                "Only the publishing host saves to %s. This one saves to %s.", wanted, self._slot_folder
+            )
+            output_dir = self._slot_folder
         save(output_dir, *args, **kwargs)
 
     def _is_world_process_zero(self, is_first: Method) -> bool:
         return bool(is_first()) and self._handler.publishes
 
-    def _callbacks(self) -> dict[str, Any]:
+    def _get_stateful_callbacks(self) -> dict[str, Any]:
         callbacks = self._trainer.callback_handler.callbacks
         return {type(held).__name__: held for held in callbacks if isinstance(held, ExportableState)}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the progress, and the state of callbacks such as early stopping."""
-        callbacks = {name: held.state().get("attributes", {}) for name, held in self._callbacks().items()}
+        callbacks = {
+            name: held.state().get("attributes", {}) for name, held in self._get_stateful_callbacks().items()
+        }
         return {name: getattr(self._trainer.state, name) for name in _PROGRESS} | {"callbacks": callbacks}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over the progress of another host."""
+        """Load the progress and callback state that another host sent."""
         vars(self._trainer.state).update({name: state[name] for name in _PROGRESS})
-        for name, callback in self._callbacks().items():
+        for name, callback in self._get_stateful_callbacks().items():
             vars(callback).update(state["callbacks"].get(name, {}))

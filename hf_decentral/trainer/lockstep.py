@@ -1,7 +1,7 @@
-"""What a callback wants on one worker, all workers do.
+"""Keep workers in lockstep: if a callback asks one to stop, save, evaluate or log, all of them do.
 
-A stock Trainer takes it for granted that every worker decides alike. Where one does not, the others wait for
-it in the next exchange.
+The stock Trainer assumes that all workers decide alike. If one does not, the others hang in the next
+exchange.
 """
 
 from __future__ import annotations
@@ -30,32 +30,33 @@ _AGREED_AT = {
     "on_save": ("on_save",),
 }
 # Events that a user may also cause on one worker alone, outside of training.
-_ONLY_WHILE_TOGETHER = ("on_evaluate", "on_log", "on_save")
+_ONLY_IN_COLLECTIVE_BLOCK = ("on_evaluate", "on_log", "on_save")
 
 
-def gather_for(plugin: DecentralizedPlugin, what: str) -> Gather:
-    """A function that gathers the value of every worker, all of which must come for the same ``what``.
+def make_checked_gather(plugin: DecentralizedPlugin, operation: str) -> Gather:
+    """Return a gather function that also checks that all workers are in the same ``operation``.
 
-    It raises MismatchError where another worker came for something else or, if ``what`` is a call, did not
-    come in time; else PeerLost where a worker was lost.
+    It raises MismatchError if a worker is in another operation, or if ``operation`` names a call such as
+    ``"train()"`` and a worker does not arrive in time. Otherwise a lost worker raises PeerLost.
     """
 
     def gather(value: Any) -> list[Any]:
         cause = None
         try:
-            every = plugin.handler.gather((what, value))
-            others = sorted({name for name, _ in every if name != what})
+            gathered = plugin.handler.gather((operation, value))
+            others = sorted({name for name, _ in gathered if name != operation})
             if not others:
-                return [other for _, other in every]
-            problem = f"others came for {', '.join(others)}"
+                return [other for _, other in gathered]
+            problem = f"others were in {', '.join(others)}"
         except PeerLost as error:
-            if not what.endswith("()"):
+            if not operation.endswith("()"):
                 raise
             problem, cause = str(error).splitlines()[0].rstrip("."), error
         raise MismatchError(
-            f"worker {plugin.accelerator.process_index} called {what}, and not every worker did ({problem})",
+            f"worker {plugin.accelerator.process_index} called {operation}, "
+            f"and not every worker did ({problem})",
             "a call on every worker, at the same step: the mean of all replicas needs each of them",
-            f"look at the log of the others for an error of their own; where there is none, call {what} "
+            f"check the other workers' logs for an error; if there is none, call {operation} "
             "outside of `if trainer.is_world_process_zero():`; only worker 0 writes anyway",
         ) from cause
 
@@ -63,11 +64,11 @@ def gather_for(plugin: DecentralizedPlugin, what: str) -> Gather:
 
 
 class AgreedCallbacks(CallbackHandler):
-    """The callbacks of a Trainer; what one of them wants on one worker, all workers do.
+    """A callback handler that applies each worker's control flags on all workers.
 
-    Workers talk only after events that a callback of the user's handles: transformers' own decide alike
-    everywhere (except for early stopping, which may look at a worker's own metrics). In the context
-    ``consensus`` the model holds what was saved.
+    Workers communicate only after events that a user's callback handles. Those of transformers decide alike
+    everywhere, except early stopping, which may see a worker's own metrics. ``consensus`` returns a context
+    in which the model holds the saved mean.
     """
 
     def __init__(
@@ -83,60 +84,65 @@ class AgreedCallbacks(CallbackHandler):
         self._gather = gather
         self._consensus = consensus
         self._events: frozenset[str] = frozenset()
-        self._held: set[str] = set()
-        self._meeting = False
+        self._deferred_flags: set[str] = set()
+        self._in_collective_block = False
 
     @contextmanager
-    def together(self) -> Iterator[None]:
-        """Every worker logs, evaluates or saves now."""
-        before, self._meeting = self._meeting, True
+    def collective_block(self) -> Iterator[None]:
+        """Mark a block that all workers enter, so that its log, evaluate and save events may communicate."""
+        before, self._in_collective_block = self._in_collective_block, True
         try:
             yield
         finally:
-            self._meeting = before
+            self._in_collective_block = before
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        """As in transformers, and then agree where this is such an event."""
+        """Call the callbacks, then synchronize the control flags if this event may have changed them."""
         if event == "on_train_begin":
-            self._events = frozenset().union(*self._gather(self._own_events()))
-            self._held = set()
+            self._events = frozenset().union(*self._gather(self._list_events_to_sync()))
+            self._deferred_flags = set()
         # The mean costs an All-Reduce of the weights, so it is taken only for a callback that can see it.
-        shows_mean = event == "on_save" and self._meeting and any(self._gather(self._handles_saves()))
+        shows_mean = (
+            event == "on_save" and self._in_collective_block and any(self._gather(self._has_save_callback()))
+        )
         with self._consensus() if shows_mean else nullcontext():
             control = super().call_event(event, args, state, control, **kwargs)
         if event == "on_epoch_end" and state.global_step >= state.max_steps:
             control.should_training_stop = True  # a finished run was resumed, on a stream: no step is left
         if event == "on_substep_end" and "on_step_end" in self._events:
             # A worker that left the window of micro-batches now would miss the exchange at its end.
-            self._held |= {flag for flag in _FLAGS if getattr(control, flag)}
-            for flag in self._held:
+            self._deferred_flags |= {flag for flag in _FLAGS if getattr(control, flag)}
+            for flag in self._deferred_flags:
                 setattr(control, flag, False)
-        if event in self._events and (self._meeting or event not in _ONLY_WHILE_TOGETHER):
-            self._agree(control)
+        if event in self._events and (self._in_collective_block or event not in _ONLY_IN_COLLECTIVE_BLOCK):
+            self._sync_control_flags(control)
         return control
 
-    def _handles_saves(self) -> bool:
+    def _has_save_callback(self) -> bool:
         methods = (getattr(callback.on_save, "__func__", None) for callback in self.callbacks)
         return any(method is not TrainerCallback.on_save for method in methods)
 
-    def _agree(self, control: Any) -> None:
-        wishes = {flag for flag in _FLAGS if getattr(control, flag)} | self._held
-        self._held = set()
-        for flag in set().union(*self._gather(wishes)):
+    def _sync_control_flags(self, control: Any) -> None:
+        """Set each control flag that any worker has set. Collective."""
+        flags = {flag for flag in _FLAGS if getattr(control, flag)} | self._deferred_flags
+        self._deferred_flags = set()
+        for flag in set().union(*self._gather(flags)):
             setattr(control, flag, True)
 
-    def _own_events(self) -> set[str]:
-        """The events at which this worker's callbacks may want something that others do not."""
-        free = [kind for kind in map(type, self.callbacks) if not _decides_alike(kind)]
+    def _list_events_to_sync(self) -> set[str]:
+        """Return the events after which this worker's callbacks may disagree with the other workers'."""
+        independent = [kind for kind in map(type, self.callbacks) if not _decides_alike(kind)]
         return {
             at
             for at, events in _AGREED_AT.items()
-            if any(getattr(kind, e) is not getattr(TrainerCallback, e) for kind in free for e in events)
+            if any(
+                getattr(kind, e) is not getattr(TrainerCallback, e) for kind in independent for e in events
+            )
         }
 
 
 def _decides_alike(kind: type) -> bool:
-    """Whether callbacks of this class do the same on every worker: a user's own may say so."""
+    """Return whether a callback class acts alike on all workers; its ``decides_alike`` may declare so."""
     if hasattr(kind, "decides_alike"):
         return bool(kind.decides_alike)
     own = kind.__module__.startswith(("transformers.", "hf_decentral."))

@@ -1,4 +1,4 @@
-"""Warn where the stock Trainer multiplies a model's loss by the number of processes."""
+"""Warn if the stock Trainer multiplies a model's loss by the number of processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hf_decentral.log import warn_once
 
 
 def warn_if_multiplied(trainer: Any) -> None:
-    """Say that the losses of All-Reduce and of gossip differ by a factor for this model, and how to compare.
+    """Warn if this model's logged loss differs by a factor between All-Reduce and gossip.
 
     With ``average_tokens_across_devices`` the Trainer expects a sum over the labels, divided by their number
     on all processes, and so multiplies it by the processes. Many models return a plain mean regardless.

@@ -6,7 +6,7 @@ import logging
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,9 +18,10 @@ from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.checkpoint.folder import JIT_MARKER, read_manifest
+from hf_decentral.checkpoint.folder import JIT_MARKER, read_manifest, remove_stale_manifest
 from hf_decentral.checkpoint.preemption import Preemption
-from hf_decentral.checkpoint.replicas import mean_is_remote
+from hf_decentral.checkpoint.replicas import mean_needs_network
+from hf_decentral.checkpoint.state import resumes_exactly
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.upstream import TrainerMixin
@@ -29,10 +30,15 @@ logger = logging.getLogger(__name__)
 _NEED_MEAN = ("should_evaluate", "should_save")
 
 
+def skip_model_files(trainer: Trainer) -> AbstractContextManager[None]:
+    """Make ``_save_checkpoint``, including a subclass's, skip the model and the push to the Hub."""
+    return _disable_methods(trainer, "save_model", "_save", "_push_from_checkpoint")
+
+
 @contextmanager
-def leaving_out_model(trainer: Trainer) -> Iterator[None]:
-    """Let ``_save_checkpoint``, also that of a subclass, write all but the model, and push nothing."""
-    names, own = ("save_model", "_save", "_push_from_checkpoint"), vars(trainer)
+def _disable_methods(trainer: Trainer, *names: str) -> Iterator[None]:
+    """Make these methods of one Trainer do nothing inside the context."""
+    own = vars(trainer)
     before = {name: own[name] for name in names if name in own}
     own.update(dict.fromkeys(names, lambda *args, **kwargs: None))
     try:
@@ -44,10 +50,11 @@ def leaving_out_model(trainer: Trainer) -> Iterator[None]:
 
 
 class Preemptible(TrainerMixin):
-    """A Trainer mixin. Not a callback: a callback's stop ends ``train()`` as if the run were finished.
+    """A Trainer mixin that saves a checkpoint and exits after a stop signal.
 
-    Under gossip an evaluation or checkpoint that is due at the last step would send the whole model. It is
-    postponed: the resumed run begins with it.
+    It is not a callback, because a callback's stop ends ``train()`` as if the run had finished. Under gossip,
+    an evaluation or checkpoint that is due at the last step would send the whole model, so it is postponed to
+    the start of the resumed run.
     """
 
     plugin: DecentralizedPlugin
@@ -67,12 +74,13 @@ class Preemptible(TrainerMixin):
         """Wrap the methods of this instance at which training stops and resumes."""
         end_step = self._maybe_log_save_evaluate
         self._maybe_log_save_evaluate = partial(self._end_step, end_step)  # type: ignore[method-assign]
-        self._load_rng_state = partial(self._catch_up, self._load_rng_state, end_step)  # type: ignore[method-assign]
+        self._load_rng_state = partial(self._resume_postponed, self._load_rng_state, end_step)  # type: ignore[method-assign]
 
     @contextmanager
     def _saving_on_signal(
         self, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
     ) -> Iterator[None]:
+        """Watch for stop signals during one ``train()``."""
         self._seen_step = self._saved_step = -1
         self._stopping, self._postponed = False, frozenset()
         self._train_arguments = trial, ignore_keys_for_eval
@@ -94,7 +102,8 @@ class Preemptible(TrainerMixin):
         self, stock: Callable[..., None], tr_loss: Any, grad_norm: Any, model: Any, trial: Any, *args: Any,
         **kwargs: Any,
     ) -> None:  # fmt: skip
-        self._postpone_what_needs_mean()
+        """Log, evaluate and save as usual; then save and exit if a signal has arrived."""
+        self._postpone_averaging()
         stock(tr_loss, grad_norm, model, trial, *args, **kwargs)
         # After an epoch's last step a second call follows, with an evaluation that a resume would skip.
         epoch_ends = self.state.global_step != self._seen_step and float(self.state.epoch or 0).is_integer()
@@ -102,10 +111,11 @@ class Preemptible(TrainerMixin):
         if self._preemption is None or epoch_ends or self.control.should_training_stop:
             return
         if self._stopping or self._preemption.should_stop():
-            self._preemption.save_and_exit(lambda: self._save_last(model, trial))
+            self._preemption.save_and_exit(lambda: self._save_before_exit(model, trial))
 
-    def _postpone_what_needs_mean(self) -> None:
-        if self._preemption is None or not mean_is_remote(self.plugin.handler):
+    def _postpone_averaging(self) -> None:
+        """After a signal, postpone a due evaluation or checkpoint, which would have to average the model."""
+        if self._preemption is None or not mean_needs_network(self.plugin.handler):
             return
         due = self._postponed | {flag for flag in _NEED_MEAN if getattr(self.control, flag)}
         if self.control.should_training_stop:  # the run ends anyway
@@ -116,23 +126,31 @@ class Preemptible(TrainerMixin):
         for flag in due:
             setattr(self.control, flag, not self._stopping)
 
-    def _catch_up(self, load: Callable[..., None], end_step: Callable[..., None], checkpoint: Any) -> None:
-        """Load the random state, which is the last part of a resume; then do what a signal postponed."""
+    def _resume_postponed(
+        self, load: Callable[..., None], end_step: Callable[..., None], checkpoint: Any
+    ) -> None:
+        """Load the random state, the last part of a resume; then run what a signal postponed."""
         load(checkpoint)
-        postponed = read_manifest(Path(checkpoint)).get("postponed", ()) if checkpoint else ()
-        if postponed:
-            for flag in _NEED_MEAN:
-                setattr(self.control, flag, flag in postponed)
-            trial, ignore_keys = self._train_arguments
+        manifest = read_manifest(Path(checkpoint)) if checkpoint else {}
+        if not (postponed := manifest.get("postponed")):
+            return
+        # Saving replaces this checkpoint, which is the only exact state of a run with other workers.
+        may_save = resumes_exactly(self.plugin, manifest)
+        self.control.should_evaluate = "should_evaluate" in postponed
+        self.control.should_save = "should_save" in postponed and may_save
+        trial, ignore_keys = self._train_arguments
+        # With save_strategy="best" the evaluation itself may ask for a checkpoint.
+        with nullcontext() if may_save else _disable_methods(self, "_save_checkpoint"):
             end_step(
                 self._tr_loss, None, self.model_wrapped, trial, self.state.epoch, ignore_keys, time.time()
             )
 
-    def _save_last(self, model: Any, trial: Any) -> Path:
+    def _save_before_exit(self, model: Any, trial: Any) -> Path:
+        """Save a resumable checkpoint of this step, unless there is one, and return its folder."""
         # Without the optimizer's state a resume would silently restart the schedule. Gossip has it in the
         # workers' files.
         model_only, handler = self.args.save_only_model, self.plugin.handler
-        has_workers = mean_is_remote(handler) and getattr(self.args, "save_workers", True)
+        has_workers = mean_needs_network(handler) and getattr(self.args, "save_workers", True)
         if self._saved_step != self.state.global_step or (model_only and not has_workers):
             self.control.should_save = True
             for callback in self.callback_handler.callbacks:
@@ -145,13 +163,14 @@ class Preemptible(TrainerMixin):
                 self.args.save_only_model = model_only
             self.control = self.callback_handler.on_save(self.args, self.state, self.control)
         self._finish_current_push()
-        return self._checkpoint_folder(trial)
+        return self._get_checkpoint_folder(trial)
 
-    def _checkpoint_folder(self, trial: Any) -> Path:
+    def _get_checkpoint_folder(self, trial: Any) -> Path:
         return CheckpointDir(self._get_output_dir(trial), TRAINER_PREFIX).get_path(self.state.global_step)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         super()._save_checkpoint(model, trial)
         self._saved_step = self.state.global_step
-        if self.args.should_save:  # an earlier attempt at this step may have left it
-            (self._checkpoint_folder(trial) / JIT_MARKER).unlink(missing_ok=True)
+        if self.args.should_save:  # an earlier save at this step may have left these
+            remove_stale_manifest(self._get_checkpoint_folder(trial))
+            (self._get_checkpoint_folder(trial) / JIT_MARKER).unlink(missing_ok=True)

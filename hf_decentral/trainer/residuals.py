@@ -11,7 +11,7 @@ from hf_decentral.engine.reduction import norms_owner
 
 
 class KeptResiduals:
-    """Residuals are gradients not yet applied, so they last as long as the optimizer's state."""
+    """Holds residuals between trainings. They are unapplied gradients, so they last as the optimizer does."""
 
     def __init__(self) -> None:
         self._kept: dict[Tensor, dict[str, Tensor]] = {}  # by parameter, then by what follows its name
@@ -30,7 +30,7 @@ class KeptResiduals:
                         self._kept.setdefault(named[name], {})[key.removeprefix(name)] = tensor.cpu()
 
     def restore(self, handler: SyncHandler, model: nn.Module) -> None:
-        """Load what was kept, except for parameters that were replaced or resized since."""
+        """Load the kept residuals, except for parameters that were replaced or resized since."""
         kept, self._kept = self._kept, {}
         state = {
             name + suffix: tensor

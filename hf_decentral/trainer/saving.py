@@ -1,19 +1,19 @@
-"""A Trainer's checkpoint folder: the consensus as transformers writes it, and every worker's own state.
+"""Write and resume a Trainer's checkpoints: the consensus in the stock format, and each worker's state.
 
-The folder ``checkpoint-500`` of transformers has these files more:
+These files are added to transformers' ``checkpoint-500``:
 
-    decentral_worker_3.pt    worker 3's replica (without frozen weights), moments, scheduler, gradient scaler
-    decentral_owed_3.pt      instead, where all replicas are equal: its quantization residuals
+    decentral_worker_3.pt    worker 3's replica (without frozen weights), optimizer, scheduler, scaler
+    decentral_owed_3.pt      instead, if all replicas are equal: its quantization residuals
     decentral.json           workers, topology, whether all weights are finite, size and CRC-32 of every file:
                              written last
 
-A folder whose save was interrupted is passed over when training is resumed. Hosts that share no disk each
-write the stock Trainer's files too.
+Resuming skips a folder whose save was interrupted. Hosts without a shared disk each write the stock Trainer's
+files too.
 
-A signal under gossip leaves no consensus (see :mod:`hf_decentral.checkpoint.replicas`) and no optimizer.pt,
-and instead:
+After a signal under gossip there is no consensus (see :mod:`hf_decentral.checkpoint.replicas`) and no
+optimizer.pt, but:
 
-    frozen_weights.pt        what the workers' files leave out, except for the base model of an adapter
+    frozen_weights.pt        the weights that the workers' files omit, except for an adapter's base model
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ from hf_decentral.checkpoint.folder import (
     JIT_MARKER,
     WORKER,
     Saving,
-    Unfit,
+    UnusableCheckpoint,
+    describe_load_failure,
     has_manifest,
     lacks_mean,
+    make_mismatch_error,
     needs_manifest,
-    not_loaded,
-    other_run,
     read_manifest,
     run_on_all_ranks,
 )
@@ -60,11 +60,10 @@ _FROZEN = "frozen_weights.pt"
 
 
 @contextmanager
-def save_where_asked(model: Any) -> Iterator[None]:
-    """``model.save_pretrained(is_main_process=True)`` writes on the worker that says so.
+def save_on_any_rank(model: Any) -> Iterator[None]:
+    """Make ``model.save_pretrained(is_main_process=True)`` write on whichever rank calls it.
 
-    Transformers writes on worker 0 only: with ``save_on_each_node`` the other hosts would get a checkpoint
-    without weights.
+    Transformers writes on rank 0 only, so with ``save_on_each_node`` other hosts would get no weights.
     """
     if hasattr(model, "should_save_on_this_rank"):
         model.should_save_on_this_rank = bool
@@ -74,15 +73,17 @@ def save_where_asked(model: Any) -> Iterator[None]:
         vars(model).pop("should_save_on_this_rank", None)
 
 
-def own_state(plugin: DecentralizedPlugin, scheduler: Any, apart: Sequence[torch.Tensor] = ()) -> State:
-    """What this worker has of its own: of the model, all but the frozen weights.
+def collect_worker_state(
+    plugin: DecentralizedPlugin, scheduler: Any, diverged: Sequence[torch.Tensor] = ()
+) -> State:
+    """Return this worker's weights, optimizer, scheduler and scaler, without the frozen weights.
 
-    Those are in the consensus or, under an adapter, in the base model: the file has the adapter's size.
-    Those ``apart`` are kept, since they differ between workers, such as a teacher's.
+    Frozen weights are in the consensus or in an adapter's base model, so the file stays as small as the
+    adapter. Those in ``diverged``, such as a teacher's, differ between workers and are included.
     """
     scaler = plugin.accelerator.scaler
-    state = snapshot.replica(plugin.accelerator)
-    frozen = [snapshot.frozen(model, apart) for model in snapshot.get_models(plugin.accelerator)]
+    state = snapshot.get_replica_state(plugin.accelerator)
+    frozen = [snapshot.list_frozen_keys(model, diverged) for model in snapshot.get_models(plugin.accelerator)]
     pairs = zip(state["models"], frozen, strict=True)
     return {
         **state,
@@ -93,53 +94,53 @@ def own_state(plugin: DecentralizedPlugin, scheduler: Any, apart: Sequence[torch
     }
 
 
-def write_own(
+def write_worker_state(
     plugin: DecentralizedPlugin,
     folder: Path,
     scheduler: Any,
-    apart: Sequence[torch.Tensor],
+    diverged: Sequence[torch.Tensor],
     several_disks: bool = False,
 ) -> None:
-    """Write what the stock Trainer's files lack of this process; FSDP's are of no use on several disks."""
+    """Write this process's state that the stock files lack; on several disks that includes FSDP's shards."""
     if plugin.handler.replicas_differ or (several_disks and plugin.axis is not None):
-        checkpoint.write_worker(plugin, folder, own_state(plugin, scheduler, apart))
+        checkpoint.write_worker_file(plugin, folder, collect_worker_state(plugin, scheduler, diverged))
     else:
         save_residuals(plugin, folder)
 
 
 def write_replica(
-    plugin: DecentralizedPlugin, writing: Saving, model: Any, scheduler: Any, apart: Sequence[torch.Tensor]
+    plugin: DecentralizedPlugin, writing: Saving, model: Any, scheduler: Any, diverged: Sequence[torch.Tensor]
 ) -> None:
-    """Write this process's part of a checkpoint without the mean. Nothing leaves its worker."""
-    models, state = snapshot.get_models(plugin.accelerator), own_state(plugin, scheduler, apart)
+    """Write this process's part of a checkpoint without the mean; nothing is sent between workers."""
+    models, state = snapshot.get_models(plugin.accelerator), collect_worker_state(plugin, scheduler, diverged)
     plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
     number = models.index(plain)  # a reference model may have been prepared first
     frozen = snapshot.full_state_dict(
-        plain, writing.keeper, _outside_base_model(plain, state["frozen"][number])
+        plain, writing.is_writer, _exclude_base_model(plain, state["frozen"][number])
     )
-    if writing.keeper:
+    if writing.is_writer:
         torch.save({"model": number, "weights": frozen}, writing.path / _FROZEN)
     layouts = [replicas.describe_layout(prepared) for prepared in models]
-    checkpoint.write_worker(plugin, writing.path, state | {"layouts": layouts})
+    checkpoint.write_worker_file(plugin, writing.path, state | {"layouts": layouts})
 
 
-def _outside_base_model(model: Any, names: Sequence[str]) -> set[str]:
-    """Return these weights, without those of an adapter's base model, which the script loads itself."""
+def _exclude_base_model(model: Any, names: Sequence[str]) -> set[str]:
+    """Return ``names`` without the weights of an adapter's base model, which the script loads itself."""
     adapters = set(getattr(model, "peft_config", None) or ())
     return {name for name in names if not adapters or adapters & set(name.split("."))}
 
 
 def load_without_mean(plugin: DecentralizedPlugin, folder: Path, model: Any, resuming: bool) -> None:
     """Load the frozen weights, and the mean unless each worker resumes its own replica. Collective."""
-    own = resuming and checkpoint.continues_each(plugin, read_manifest(folder))
+    own = resuming and checkpoint.resumes_exactly(plugin, read_manifest(folder))
     means = [] if own else replicas.read_mean(folder, plugin.handler, plugin.accelerator)
 
-    def put() -> None:
+    def apply_state() -> None:
         plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
         frozen = replicas.read_lazily(folder / _FROZEN)
-        snapshot.load_part(plain, frozen["weights"] | (means[frozen["model"]] if means else {}))
+        snapshot.load_partial_weights(plain, frozen["weights"] | (means[frozen["model"]] if means else {}))
 
-    run_on_all_ranks(plugin.handler.gather, put, checkpoint.not_fitting(folder))
+    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partial_load(folder))
 
 
 def save_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
@@ -154,98 +155,110 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
         folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index),
         read_manifest(folder),
     )
-    fits = path.is_file() and (not manifest or checkpoint.as_many(plugin, manifest))
-    checkpoint.check_one_save(plugin, folder, manifest.get("token"))
+    fits = path.is_file() and (not manifest or checkpoint.has_same_world_size(plugin, manifest))
+    checkpoint.check_same_save(plugin, folder, manifest.get("token"))
 
-    def put() -> None:
+    def apply_state() -> None:
         plugin.handler.load_state_dict(torch.load(path, map_location="cpu") if fits else ())
 
-    run_on_all_ranks(plugin.handler.gather, put, checkpoint.not_fitting(folder))
+    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partial_load(folder))
 
 
 def has_replicas(plugin: DecentralizedPlugin, folder: Path) -> bool:
-    """Return whether each worker continues from its own replica, rather than from the stock files."""
+    """Return whether each worker resumes from its own replica, rather than from the stock files."""
     if plugin.handler.replicas_differ or lacks_mean(folder):
-        return bool(checkpoint.workers_in(folder))
+        return bool(checkpoint.list_saved_ranks(folder))
     return read_manifest(folder).get("topology") == plugin.topology and has_all_shards(plugin, folder)
 
 
 def has_all_shards(plugin: DecentralizedPlugin, folder: Path) -> bool:
     """Return whether the workers' files hold the state of each process of this run."""
-    return bool(checkpoint.workers_in(folder)) and checkpoint.as_many(plugin, read_manifest(folder))
+    return bool(checkpoint.list_saved_ranks(folder)) and checkpoint.has_same_world_size(
+        plugin, read_manifest(folder)
+    )
 
 
 def is_sharded(folder: Path) -> bool:
-    """Whether a checkpoint holds the weights as the stock Trainer reads them under FSDP."""
+    """Return whether a checkpoint holds its weights in the stock Trainer's FSDP format."""
     return any(folder.glob(f"{FSDP_MODEL_NAME}*"))
 
 
-def whole_weights(folder: Path) -> State:
-    """The weights that ``from_pretrained`` reads from a checkpoint, on the CPU; none under an adapter."""
+def read_full_weights(folder: Path) -> State:
+    """Return the weights that ``from_pretrained`` would read, on the CPU; empty for an adapter."""
     files = sorted(folder.glob("model*.safetensors"))
     return {name: tensor for file in files for name, tensor in load_file(file).items()}
 
 
 def checkpoints(output: Path) -> dict[int, Path]:
-    """A Trainer's checkpoint folders by step, the earliest first; complete or not."""
+    """Return a Trainer's checkpoint folders by step, oldest first, including incomplete ones."""
     return CheckpointDir(output, TRAINER_PREFIX).list_all()
 
 
-def rotate(output: str, limit: int | None, best: str | None) -> None:
-    """Delete the oldest checkpoints, as the Trainer does, but never the last one with finite weights."""
+def rotate_checkpoints(output: str, limit: int | None, best: str | None) -> None:
+    """Delete the oldest checkpoints in the Trainer's order, but keep the latest with finite weights."""
     if limit is not None and limit > 0:
         folders = [Path(path) for path in sort_checkpoints(output, use_mtime=True)]
         CheckpointDir(output, TRAINER_PREFIX).rotate(limit, None if best is None else Path(best), folders)
 
 
-def choose(plugin: DecentralizedPlugin, folder: Path) -> None:
-    """The checkpoint to resume from, seen to be whole on every worker. Collective.
+def _check_readable(plugin: DecentralizedPlugin, folder: Path) -> None:
+    """Check that every worker can read a checkpoint, ours or the stock Trainer's. Collective.
 
     It may be transformers' own, without workers' states. True is the last complete one in ``output``.
 
     Raises:
-        CheckpointError: on every worker, where one cannot read its part.
+        CheckpointError: on every worker, if one cannot read its part.
     """
 
-    def look() -> None:
+    def check_folder() -> None:
         if not folder.is_dir():
-            raise Unfit(f"there is no folder {folder}")
+            raise UnusableCheckpoint(f"there is no folder {folder}")
         if has_manifest(folder) and not (folder / TRAINER_STATE_NAME).is_file():
-            raise Unfit(f"{TRAINER_STATE_NAME} is missing; merge the folders of all hosts, on each host")
+            raise UnusableCheckpoint(
+                f"{TRAINER_STATE_NAME} is missing; merge the folders of all hosts, on each host"
+            )
         if needs_manifest(folder):
-            checkpoint.check_files(plugin, folder)  # else it is transformers' own, from a run with All-Reduce
+            checkpoint.check_files(plugin, folder)  # stock checkpoints have no manifest
         elif (folder / JIT_MARKER).exists():
-            raise Unfit(f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one")
+            raise UnusableCheckpoint(
+                f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one"
+            )
 
-    run_on_all_ranks(plugin.handler.gather, look, not_loaded(folder))
+    run_on_all_ranks(plugin.handler.gather, check_folder, describe_load_failure(folder))
 
 
-def resolve(plugin: DecentralizedPlugin, output: str, wanted: Any, stock: bool) -> str | None:
-    """Return the folder that ``resume_from_checkpoint`` means; None starts a new run. Collective."""
-    auto = wanted == "auto"
-    if wanted in RESUME_LATEST and not (auto and Path(wanted).is_dir()):
+def resolve_checkpoint(plugin: DecentralizedPlugin, output: str, wanted: Any, stock: bool) -> str | None:
+    """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective."""
+    auto, rank = wanted == "auto", plugin.accelerator.process_index
+    latest = wanted in RESUME_LATEST and not (auto and Path(wanted).is_dir())
+    named = Path(wanted).expanduser() if wanted and not latest else None
+    # A resumed run may have been killed while it rewrote its checkpoint.
+    directory = CheckpointDir(named.parent if named else output, TRAINER_PREFIX)
+    directory.recover(rank, plugin.handler.gather, only=named.name if named else None)
+    if latest:
         wanted = _can_resume(plugin, Path(output)) or not auto
     _check_all_resume(plugin.handler.gather(bool(wanted)))
     if not wanted:
         return None
-    folder = _last(plugin, Path(output)) if wanted is True else Path(wanted).expanduser()
+    folder = named or _require_latest(plugin, Path(output))
     if any(plugin.handler.gather(lacks_mean(folder))):
-        choose(plugin, folder)
-        checkpoint.check_one_save(plugin, folder, read_manifest(folder).get("token"))
+        _check_readable(plugin, folder)
+        checkpoint.check_same_save(plugin, folder, read_manifest(folder).get("token"))
     elif not stock or any(plugin.handler.gather((folder / JIT_MARKER).exists())):
-        choose(plugin, folder)
+        _check_readable(plugin, folder)
     else:
         _check_same_step(plugin, folder)
     return str(folder)
 
 
 def _check_all_resume(resumes: Sequence[bool]) -> None:
+    """Raise if only some workers resume from a checkpoint."""
     if any(resumes) and not all(resumes):
         workers = ", ".join(str(worker) for worker, own in enumerate(resumes) if own)
         raise CheckpointError(
             f"workers {workers} resume from a checkpoint, and the others would start a new run",
             "all workers resume from the same step; without a shared disk each host needs its own copy",
-            "copy the checkpoint to the other hosts, or start anew in another output_dir",
+            "copy the checkpoint to the other hosts, or start a new run in another output_dir",
         )
 
 
@@ -278,7 +291,8 @@ def _can_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
     return bool(newest)
 
 
-def _last(plugin: DecentralizedPlugin, output: Path) -> Path:
+def _require_latest(plugin: DecentralizedPlugin, output: Path) -> Path:
+    """Return the latest checkpoint that is complete on all workers; raise if there is none. Collective."""
     directory = CheckpointDir(output, TRAINER_PREFIX)
     folders = list(directory.list_all().values())
     chosen = directory.find_latest_on_all_ranks(plugin.handler.gather)
@@ -287,56 +301,55 @@ def _last(plugin: DecentralizedPlugin, output: Path) -> Path:
             f"No valid checkpoint found in output directory ({output}) for resume_from_checkpoint=True",
             "a folder checkpoint-N that is complete on all workers: it has decentral.json, or under plain "
             "All-Reduce trainer_state.json",
-            "name a checkpoint by its path, or begin anew; 'auto' does so when there is none",
+            "name a checkpoint by its path, or start a new run; 'auto' does so when there is none",
         )
     if folders[-1] != chosen and plugin.accelerator.is_main_process:
-        logger.warning("%s is not complete on every worker; going on from %s", folders[-1], chosen)
+        logger.warning("%s is not complete on every worker; resuming from %s", folders[-1], chosen)
     return chosen
 
 
-def load(plugin: DecentralizedPlugin, folder: Path, scheduler: Any) -> None:
-    """Go on with what every worker saved. Collective.
+def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any) -> None:
+    """Load each worker's replica, optimizer, scheduler and scaler. Collective.
 
-    With another number of workers, every worker goes on from the consensus (which the Trainer has loaded)
-    with new moments, and a warning says so.
+    If the number of workers changed, all start from the consensus, which the Trainer has loaded, with a fresh
+    optimizer state, and a warning is logged.
     """
     accelerator = plugin.accelerator
 
     def read() -> State:
-        state = checkpoint.read_worker(plugin, folder)
+        state = checkpoint.read_worker_file(plugin, folder)
         _check_shapes(plugin, state)
         return state
 
-    def put(state: State, same: bool) -> None:
-        if same:
-            snapshot.put_replica(accelerator, plugin.handles, state)
+    def apply_state(state: State, exact: bool) -> None:
+        if exact:
+            snapshot.load_replica_state(accelerator, plugin.handles, state)
         else:
             consensus = [snapshot.clone_state_dict(m.state_dict()) for m in snapshot.get_models(accelerator)]
-            snapshot.restart(accelerator, plugin.handles, consensus, state)
+            snapshot.restart_from_weights(accelerator, plugin.handles, consensus, state)
         scheduler.load_state_dict(state["scheduler"])
         if accelerator.scaler is not None and state["scaler"]:
             accelerator.scaler.load_state_dict(state["scaler"])
 
-    checkpoint.restore(plugin, folder, read, put)
+    checkpoint.restore_workers(plugin, folder, read, apply_state)
     topology = read_manifest(folder)["topology"]
     if topology != plugin.topology and accelerator.is_main_process:
-        logger.warning("%s was on %s, this run is on %s", folder, topology, plugin.topology)
+        logger.warning("%s was saved with topology %s; this run uses %s", folder, topology, plugin.topology)
 
 
-def holds_adam(folder: Path) -> bool:
+def has_adam_state(folder: Path) -> bool:
     """Return whether a checkpoint has the state of torch's Adam or AdamW."""
     path = folder / OPTIMIZER_NAME
     state = torch.load(path, "cpu", weights_only=True, mmap=True) if path.is_file() else {}
     if lacks_mean(folder):
-        state = replicas.read_lazily(folder / WORKER.format(checkpoint.workers_in(folder)[0]))["optimizers"][
-            0
-        ]
+        first = WORKER.format(checkpoint.list_saved_ranks(folder)[0])
+        state = replicas.read_lazily(folder / first)["optimizers"][0]
     return any("amsgrad" in group for group in state.get("param_groups", ()))
 
 
 @contextmanager
-def same_optimizer(optimizer: Any, algorithm: str | None, folder: str) -> Iterator[None]:
-    """Refuse the state of another optimizer than an algorithm's; torch would fail at the next step."""
+def check_loaded_optimizer(optimizer: Any, algorithm: str | None, folder: str) -> Iterator[None]:
+    """Raise if the block loads the state of another optimizer than the algorithm's, before a step fails."""
     needed = optimizer.defaults.keys() & optimizer.param_groups[0].keys() if algorithm else set()
     yield
     if needed and (missing := needed - optimizer.param_groups[0].keys()):
@@ -348,6 +361,7 @@ def same_optimizer(optimizer: Any, algorithm: str | None, folder: str) -> Iterat
 
 
 def _check_shapes(plugin: DecentralizedPlugin, state: State) -> None:
+    """Raise UnusableCheckpoint if a saved weight is missing or has another shape."""
     models = snapshot.get_models(plugin.accelerator)
     frozen = state.get("frozen", [()] * len(models))
     for model, values, absent in zip(models, state["models"], map(set, frozen), strict=True):
@@ -357,4 +371,4 @@ def _check_shapes(plugin: DecentralizedPlugin, state: State) -> None:
             saved = values.get(name)
             if saved is None or saved.shape != tensor.shape:
                 was = "not there" if saved is None else str(list(saved.shape))
-                raise other_run(name, was, str(list(tensor.shape)))
+                raise make_mismatch_error(name, was, str(list(tensor.shape)))

@@ -20,19 +20,19 @@ from transformers.trainer_utils import has_length
 from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.folder import Saving, lacks_mean
-from hf_decentral.checkpoint.state import build_manifest
+from hf_decentral.checkpoint.state import build_manifest, warn_if_drifted
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving
-from hf_decentral.trainer.consensus import Consensus, Report
+from hf_decentral.trainer.consensus import Consensus, WorkerMetrics
 from hf_decentral.trainer.disks import SavesOnEachDisk
-from hf_decentral.trainer.preemption import Preemptible, leaving_out_model
+from hf_decentral.trainer.preemption import Preemptible, skip_model_files
 from hf_decentral.trainer.residuals import KeptResiduals
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 
 logger = logging.getLogger(__name__)
-# What judges or saves the model, and how errors call it.
+# The methods that run on the consensus, and their names in errors.
 _ON_CONSENSUS = {
     "evaluate": "evaluate() or predict()",
     "predict": "evaluate() or predict()",
@@ -42,7 +42,7 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 def _unless_stock(method: Method) -> Method:
-    """Override a method of the Trainer only where the handler synchronizes several workers."""
+    """Decorate an override so that it applies only if our handler synchronizes several workers."""
 
     @wraps(method)
     def call(self: Decentralized, *args: Any, **kwargs: Any) -> Any:
@@ -54,7 +54,7 @@ def _unless_stock(method: Method) -> Method:
 
 
 class Decentralized(SavesOnEachDisk, Preemptible):
-    """What is changed in a Trainer; comes before it among the bases of a class.
+    """The mixin that makes a Trainer decentralized; list it before the Trainer among the bases.
 
     Attributes:
         plugin: the :class:`~hf_decentral.DecentralizedPlugin` that is attached to the Trainer's Accelerator.
@@ -65,10 +65,10 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     args: Any
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._report = Report()
+        self._worker_metrics = WorkerMetrics()
         self._agreed = False
         self._residuals = KeptResiduals()
-        self._troubles: list[Exception] | None = None  # while a checkpoint is written: what failed here
+        self._deferred_errors: list[Exception] | None = None  # a list only while a checkpoint is written
         super().__init__(*args, **kwargs)
         if getattr(self, "is_distributed_loading_by_transformers", False) and not self._is_stock:
             raise LaunchError(
@@ -77,7 +77,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
                 "load it without that argument, and shard it by FSDP2 in the launch file; or use the "
                 "topology allreduce with plain averaging",
             )
-        if arguments.is_ours(self.args.optim) and (self.optimizer or self.optimizer_cls_and_kwargs):
+        if arguments.is_our_optimizer(self.args.optim) and (self.optimizer or self.optimizer_cls_and_kwargs):
             warn_once(
                 f"--optim {self.args.optim} is not used: the script passes its own optimizer to the Trainer."
             )
@@ -93,16 +93,16 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         self._stop_on_signals()
         save = partial(self._save_on_each_disk, self._save_checkpoint)
         if not self._is_stock:
-            gather = self._gather_for("a decision of a callback")
+            gather = self._make_gather("a decision of a callback")
             self.callback_handler = lockstep.AgreedCallbacks(
-                self.callback_handler, gather, lambda: self._on_consensus("a checkpoint")
+                self.callback_handler, gather, lambda: self._use_consensus("a checkpoint")
             )
-            # Around what a subclass makes of them, so that whatever it does there sees the consensus.
-            for name, what in _ON_CONSENSUS.items():
-                setattr(self, name, self._on_consensus(what)(getattr(self, name)))
+            # Wrap the instance's methods, so that a subclass's overrides see the consensus too.
+            for name, operation in _ON_CONSENSUS.items():
+                setattr(self, name, self._use_consensus(operation)(getattr(self, name)))
             for name in ("evaluate", "predict"):
-                setattr(self, name, self._at_evaluation_weights()(getattr(self, name)))
-            save = partial(self._save_together, save)
+                setattr(self, name, self._use_evaluation_weights()(getattr(self, name)))
+            save = partial(self._save_atomically, save)
         self._save_checkpoint = save  # type: ignore[method-assign]
         if self.plugin.elastic is not None:
             from hf_decentral.trainer.elastic import ElasticTraining  # only such a run loads elastic/
@@ -110,24 +110,24 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             ElasticTraining(self, self.plugin.elastic)
 
     def create_accelerator_and_postprocess(self) -> None:
-        """As stock, with the plugin attached."""
+        """Create the Accelerator and attach the plugin to it."""
         super().create_accelerator_and_postprocess()
         arguments.adopt_optimizer(self.args)  # stock arguments have not done so
         self.plugin = arguments.make_plugin(self.args).attach(self.accelerator)
         if self.plugin.handler.replicas_differ and self.args.n_gpu > 1:
             raise LaunchError(
-                f"this process owns {self.args.n_gpu} GPUs, which the Trainer joins by torch.nn.DataParallel",
+                f"this process owns {self.args.n_gpu} GPUs, which the Trainer wraps in torch.nn.DataParallel",
                 "one process for each GPU: every worker has a replica of its own",
                 "start with `accelerate launch` or `torchrun --nproc-per-node`, or make one GPU visible "
                 "(CUDA_VISIBLE_DEVICES=0)",
             )
         self._consensus = Consensus(self.plugin)
-        arguments.warn_where_stock(self.plugin, self.args)
+        arguments.warn_of_fallbacks(self.plugin, self.args)
         if self.plugin.handler.replicas_differ and self.plugin.workers > 1:
             if self.args.auto_find_batch_size:
                 raise SettingsError(
                     "auto_find_batch_size=True was given to several workers with a topology",
-                    "workers that take the same steps; it lets one worker that ran out of memory begin again",
+                    "all workers take the same steps; it restarts only the one that ran out of memory",
                     "choose per_device_train_batch_size by hand, or topology='allreduce'",
                 )
             # A worker's loss is the mean over its own tokens: no gather in a step, no factor for DDP's mean.
@@ -135,28 +135,28 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
     @property
     def gossips(self) -> bool:
-        """Whether several workers average with neighbours here."""
+        """Whether this run has several workers that average with their neighbours."""
         return self.plugin.gossips and self.plugin.workers > 1
 
     @property
     def _is_stock(self) -> bool:
         return self.plugin.handler.is_stock or self.plugin.workers == 1
 
-    def _gather_for(self, what: str) -> Gather:
+    def _make_gather(self, operation: str) -> Gather:
         # Looked up at each call: a hyperparameter search attaches a new plugin for each trial.
-        return lambda value: lockstep.gather_for(self.plugin, what)(value)
+        return lambda value: lockstep.make_checked_gather(self.plugin, operation)(value)
 
     # ---- optimizer ----
 
     @staticmethod
     def get_optimizer_cls_and_kwargs(args: TrainingArguments, model: Any = None) -> tuple[Any, Any]:
-        """As stock, for our names too."""
-        if arguments.is_ours(args.optim):
-            return arguments.class_and_settings(args)
+        """Return the optimizer class and its arguments; also knows this package's optimizers."""
+        if arguments.is_our_optimizer(args.optim):
+            return arguments.get_optimizer_cls_and_kwargs(args)
         return Trainer.get_optimizer_cls_and_kwargs(args, model)
 
     def create_optimizer(self, model: Any = None) -> torch.optim.Optimizer:
-        """As stock, with the embeddings' own rate."""
+        """Create the optimizer, and scale the embeddings' learning rate by ``embedding_scale``."""
         fresh = self.optimizer is None
         optimizer: torch.optim.Optimizer = super().create_optimizer(model)
         scale = getattr(self.args, "embedding_scale", None)
@@ -168,60 +168,65 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
     @_unless_stock
     def set_initial_training_values(self, args: TrainingArguments, dataloader: Any) -> tuple[Any, ...]:
-        """As stock; where workers have different numbers of batches, the fewest count for all."""
+        """Compute the numbers of epochs and steps from the worker with the fewest batches."""
         own: tuple[Any, ...] = super().set_initial_training_values(args, dataloader)
-        return data.common_schedule(self._gather_for("the steps"), own)
+        return data.agree_on_schedule(self._make_gather("the steps"), own)
 
     def _init_training_state(
         self, max_steps: int, per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
     ) -> tuple[int, int]:
-        """As stock; where the data has no length, in the epoch in which the checkpoint was taken."""
+        """Initialize the Trainer's state; on data of unknown length, resume in the checkpoint's epoch."""
         place = super()._init_training_state(max_steps, per_epoch, epochs, checkpoint, trial)
         if self.args.max_steps <= 0:
             data.warn_if_epochs_changed(self.state, per_epoch)
         if not self._is_stock and epochs == sys.maxsize and place != (0, 0):
-            place = data.place_in_stream(str(checkpoint), self.args.gradient_accumulation_steps, max_steps)
-            self._common_end.trained = True
+            place = data.find_stream_position(
+                str(checkpoint), self.args.gradient_accumulation_steps, max_steps
+            )
+            self._stream_end.trained = True
         return place
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
-        """As stock; bytes and waiting count from here, where the optimizer, new or kept, is ready."""
+        """Prepare the model and optimizer, restore kept residuals, and start counting bytes and waits."""
         if self.args.ddp_find_unused_parameters is None and torch.distributed.is_initialized():
             silence_unused_parameters_warning()
         prepared = super()._prepare_for_training(*args, **kwargs)
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
         losses.warn_if_multiplied(self)
         self._residuals.restore(self.plugin.handler, self.model)
-        self._report.begin(self.plugin)
+        self._worker_metrics.reset(self.plugin)
         return prepared
 
     @_unless_stock
     def _get_dataloader(self, dataset: Any, *args: Any, **kwargs: Any) -> Any:
-        """As stock; every worker gets as many shards of a stream, or as many rows."""
-        dataset = data.fairly_split(dataset, self.plugin.processes)
+        """Build a loader that gives every worker the same number of a stream's shards, or of its rows."""
+        dataset = data.ensure_even_split(dataset, self.plugin.processes)
         return super()._get_dataloader(dataset, *args, **kwargs)
 
     @_unless_stock
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
-        """As stock; data of unknown length ends on all workers at the same step, and each token counts alike
-        among the processes that share a model."""
+        """Return one step's batches and their number of items.
+
+        Data of unknown length ends on all workers at the same step. Within a shard group all tokens weigh the
+        same.
+        """
         if not has_length(self.callback_handler.train_dataloader):
-            epoch_iterator = iter(self._common_end.take(epoch_iterator, num_batches))
+            epoch_iterator = iter(self._stream_end.take_batches(epoch_iterator, num_batches))
         self._token_counts: list[int] = []
         batches, items = super().get_batch_samples(epoch_iterator, num_batches, device)
         if self._token_counts:
-            self._report.note_tokens(self._token_counts)
+            self._worker_metrics.record_tokens(self._token_counts)
         own_loss = self.plugin.handler.replicas_differ
         if own_loss and self.plugin.axis is not None and isinstance(items, torch.Tensor):
-            items = data.mean_inside(items, self.accelerator)
+            items = data.average_over_shard_group(items, self.accelerator)
         return batches, items
 
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
-        """As stock, with a deadline, and without the ring of all processes for which it would wait."""
+        """Count a step's items through our gather, which has a deadline and avoids a ring of all ranks."""
         if self._is_stock:
             with self.plugin.handler.timing_waits():
                 return super()._get_num_items_in_batch(batch_samples, device)
-        gather, stock_gather = self._gather_for("the next batches of the data"), self.accelerator.gather
+        gather, stock_gather = self._make_gather("the next batches of the data"), self.accelerator.gather
 
         def gather_counts(count: torch.Tensor) -> torch.Tensor:
             self._token_counts = gather(count.tolist())
@@ -236,14 +241,18 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     # ---- the consensus ----
 
     @contextmanager
-    def _on_consensus(self, what: str) -> Iterator[None]:
-        """The model holds the mean of all workers. Collective, unless every worker has it already."""
-        with self._consensus.of(self.model, what), self.plugin.translate_errors(), self._noting():
+    def _use_consensus(self, operation: str) -> Iterator[None]:
+        """Hold the mean of all workers in the model. Collective, unless all workers are equal already."""
+        with (
+            self._consensus.averaged(self.model, operation),
+            self.plugin.translate_errors(),
+            self._defer_errors(),
+        ):
             yield
 
     @contextmanager
-    def _at_evaluation_weights(self) -> Iterator[None]:
-        """Let a schedule-free optimizer move the weights first: leaving the consensus would undo that."""
+    def _use_evaluation_weights(self) -> Iterator[None]:
+        """Put a schedule-free optimizer into eval mode first; leaving the consensus would undo that."""
         if callable(getattr(self.optimizer, "eval", None)):
             cast(Any, self.optimizer).eval()
         yield
@@ -253,8 +262,8 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     ) -> Any:
         """Run ``evaluation_loop`` so that every row counts once."""
         if not self._is_stock:
-            data.same_rows(dataloader, self._gather_for(_ON_CONSENSUS["evaluate"]))
-        # Seq2SeqTrainer counts rows twice that fill the last batch: metrics would depend on the workers.
+            data.check_same_eval_data(dataloader, self._make_gather(_ON_CONSENSUS["evaluate"]))
+        # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
         self.gather_function = partial(
             self.accelerator.gather_for_metrics, use_gather_object=self.args.eval_use_gather_object
         )
@@ -262,7 +271,8 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
     @_unless_stock
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        """As stock; every worker's model then is the consensus (or the best one of it)."""
+        """Finish training, leaving the consensus (or the best checkpoint) in every worker's model."""
+        warn_if_drifted(self.plugin, "At the end of training")
         self._consensus.average_parameters(self.model)
         result = super()._finalize_training(*args, **kwargs)
         self._consensus.mark_synchronized(self.model)
@@ -270,30 +280,33 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
     # ---- logs ----
 
-    def _together(self) -> AbstractContextManager[None]:
+    def _collective_block(self) -> AbstractContextManager[None]:
+        """Return a context in which callbacks may communicate, since all workers enter it."""
         handler = self.callback_handler
-        return handler.together() if isinstance(handler, lockstep.AgreedCallbacks) else nullcontext()
+        return handler.collective_block() if isinstance(handler, lockstep.AgreedCallbacks) else nullcontext()
 
     def _log_save_evaluate(
         self, stock: Callable[..., None], tr_loss: torch.Tensor, *args: Any, **kwargs: Any
     ) -> None:
-        """Run ``_maybe_log_save_evaluate``; what a callback wants meanwhile, all workers do."""
+        """Run ``_maybe_log_save_evaluate`` with the workers' losses gathered and callbacks in lockstep."""
         steps = self.state.global_step - self._globalstep_last_logged
         if self.control.should_log and steps > 0 and not self._is_stock:
             # Before stock gathers, since this error names the worker that was lost.
-            self._report.losses = self._gather_for("a line of the log")(tr_loss.item() / steps)
-        with self._together():
+            self._worker_metrics.losses = self._make_gather("a line of the log")(tr_loss.item() / steps)
+        with self._collective_block():
             stock(tr_loss, *args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        """As stock; what a callback wants meanwhile, all workers do."""
-        with self._together():
+        """Run a scheduled evaluation with the callbacks of all workers in lockstep."""
+        with self._collective_block():
             return super()._evaluate(*args, **kwargs)
 
     def log(self, logs: dict[str, float], start_time: float | None = None) -> None:
-        """As stock; at logging steps also the workers' losses, their distance, bytes and waiting."""
-        if self._report.losses and "loss" in logs:
-            logs |= self._report.line(self.plugin, getattr(self.args, "log_consensus", True))
+        """Log as usual, adding the workers' loss range, consensus distance, bytes sent and waiting time."""
+        if self._worker_metrics.losses and "loss" in logs:
+            logs |= self._worker_metrics.collect_metrics(
+                self.plugin, getattr(self.args, "log_consensus", True)
+            )
         if "train_runtime" in logs:
             logs |= self.plugin.report.figures()
         super().log(logs, start_time)
@@ -301,104 +314,115 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     # ---- saving ----
 
     @contextmanager
-    def _noting(self) -> Iterator[None]:
-        """An error while all write a checkpoint is raised at its end, where the others hear of it."""
+    def _defer_errors(self) -> Iterator[None]:
+        """Defer an error during a checkpoint until its end, so that no rank misses a collective."""
         try:
             yield
         except Exception as error:
-            if self._troubles is None:
+            if self._deferred_errors is None:
                 raise
-            self._troubles.append(error)
+            self._deferred_errors.append(error)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         if not replicas.must_skip_mean(self.plugin.handler):  # else the workers' files are the only copy
-            with self._noting():
+            with self._defer_errors():
                 super()._save_optimizer_and_scheduler(output_dir)
 
     def _save_rng_state(self, output_dir: str) -> None:
-        with self._noting():
+        with self._defer_errors():
             super()._save_rng_state(output_dir)
 
-    def _save_together(self, save: Callable[..., None], model: Any, trial: Any) -> None:
-        """A checkpoint as stock, with every worker's own state beside the consensus. Collective.
+    def _save_atomically(self, save: Callable[..., None], model: Any, trial: Any) -> None:
+        """Save a stock checkpoint of the consensus, plus every worker's own state. Collective.
 
         Raises:
-            CheckpointError: on every worker, where one could not write; the checkpoints before are kept.
+            CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
         """
-        gather, apart = self._gather_for("a checkpoint"), self.plugin.find_diverged(self.model)
+        gather, diverged = self._make_gather("a checkpoint"), self.plugin.find_diverged(self.model)
         run_folder = self._get_output_dir(trial)
-        folder = self._checkpoint_folder(trial)
-        # None goes before this one is whole.
+        folder = self._get_checkpoint_folder(trial)
+        # Delete no checkpoint before this one is complete.
         limit, self.args.save_total_limit = self.args.save_total_limit, None
-        self._troubles = []
+        self._deferred_errors = []
         writing = Saving(folder, self.args.process_index, gather, in_place=True)
         try:
             writing.open()
-            facts: dict[str, Any] = {}
+            metadata: dict[str, Any] = {}
             if replicas.must_skip_mean(self.plugin.handler):
-                writing.together(lambda: self._write_replica(partial(save, model, trial), writing, apart))
-                facts = replicas.list_replicas(writing, self.plugin.handler, self.args.process_index)
-                facts["postponed"] = sorted(self._postponed)
+                writing.run_on_all_ranks(
+                    lambda: self._write_replica(partial(save, model, trial), writing, diverged)
+                )
+                metadata = replicas.gather_checksums(writing, self.plugin.handler, self.args.process_index)
+                metadata["postponed"] = sorted(self._postponed)
             else:
-                writing.together(lambda: self._write(partial(save, model, trial), folder, apart))
-            writing.commit(build_manifest(self.plugin, folder, gather) | facts)
+                writing.run_on_all_ranks(
+                    lambda: self._write_checkpoint(partial(save, model, trial), folder, diverged)
+                )
+            writing.commit(build_manifest(self.plugin, folder, gather) | metadata)
         finally:
-            self._troubles, self.args.save_total_limit = None, limit
-        if writing.keeper:
-            saving.rotate(run_folder, limit, self.state.best_model_checkpoint)
+            self._deferred_errors, self.args.save_total_limit = None, limit
+        if writing.is_writer:
+            saving.rotate_checkpoints(run_folder, limit, self.state.best_model_checkpoint)
 
-    def _write(self, save: Callable[[], None], folder: Path, apart: Sequence[torch.Tensor]) -> None:
-        """This worker's part of a checkpoint; ``apart`` differs between workers though nobody trains it."""
-        with self._on_consensus("a checkpoint"):
+    def _write_checkpoint(
+        self, save: Callable[[], None], folder: Path, diverged: Sequence[torch.Tensor]
+    ) -> None:
+        """Write this worker's part of a checkpoint; ``diverged`` are frozen weights that differ."""
+        with self._use_consensus("a checkpoint"):
             save()
         if getattr(self.args, "save_workers", True):
-            saving.write_own(self.plugin, folder, self.lr_scheduler, apart, self._has_several_disks)
+            saving.write_worker_state(
+                self.plugin, folder, self.lr_scheduler, diverged, self._has_several_disks
+            )
             if self.args.save_only_model:
                 self._save_rng_state(str(folder))
-        if self._troubles:
-            raise self._troubles[0]
+        if self._deferred_errors:
+            raise self._deferred_errors[0]
 
     def _write_replica(
-        self, save: Callable[[], None], writing: Saving, apart: Sequence[torch.Tensor]
+        self, save: Callable[[], None], writing: Saving, diverged: Sequence[torch.Tensor]
     ) -> None:
         """Write this worker's part of a checkpoint without the mean."""
-        with leaving_out_model(self), self._noting():
+        with skip_model_files(self), self._defer_errors():
             save()
-        saving.write_replica(self.plugin, writing, self.model, self.lr_scheduler, apart)
+        saving.write_replica(self.plugin, writing, self.model, self.lr_scheduler, diverged)
         config = getattr(self.model, "config", None)
-        if writing.keeper and hasattr(config, "save_pretrained"):
+        if writing.is_writer and hasattr(config, "save_pretrained"):
             cast(Any, config).save_pretrained(writing.path)
-        if self._troubles:
-            raise self._troubles[0]
+        if self._deferred_errors:
+            raise self._deferred_errors[0]
 
     # ---- resuming ----
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """As stock. ``resume_from_checkpoint=True`` takes the last one that is whole on every worker.
+        """Train the model, saving a checkpoint and exiting if a stop signal arrives.
 
-        ``"auto"`` does the same, but starts a new run if there is no checkpoint yet.
+        ``resume_from_checkpoint=True`` resumes from the latest checkpoint that is complete on every worker.
+        ``"auto"`` does the same, but starts a new run if there is none yet.
 
         Raises:
             Preempted: a SystemExit on every worker, once a checkpoint is saved after SIGTERM or Ctrl-C.
-            CheckpointError, SettingsError: on every worker, where one cannot read its part or there is none.
+            CheckpointError, SettingsError: on every worker, if there is no checkpoint or one cannot read it.
         """
         if not self._agreed:  # first, since the calls below depend on the settings
             self.plugin.check_agreement()
             self._agreed = True
-        gather = self.plugin.handler.gather if self._is_stock else self._gather_for("train()")
-        data.begin_alike(self.args, self.train_dataset, gather)
+        gather = self.plugin.handler.gather if self._is_stock else self._make_gather("train()")
+        data.check_data_and_output_dir(self.args, self.train_dataset, gather)
         self._find_disks()
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
-        checkpoint = saving.resolve(self.plugin, self.args.output_dir, resume_from_checkpoint, self._is_stock)
+        checkpoint = saving.resolve_checkpoint(
+            self.plugin, self.args.output_dir, resume_from_checkpoint, self._is_stock
+        )
         revertible = checkpoint and self.optimizer is None and arguments.may_revert_optimizer(self.args)
-        if revertible and any(gather(saving.holds_adam(Path(str(checkpoint))))):
+        if revertible and any(gather(saving.has_adam_state(Path(str(checkpoint))))):
             arguments.revert_optimizer(self.args)
         if not self._is_stock:
             self._residuals.keep(self.plugin.handler, None if checkpoint else self.optimizer)
             self._consensus.mark_synchronized(None)
-            self._common_end = data.CommonEnd(self._gather_for("the next batches of the data"))
-            self.model_wrapped = self.model  # an evaluation may have compiled it: it is prepared anew
+            self._stream_end = data.StreamEndGuard(self._make_gather("the next batches of the data"))
+            self.model_wrapped = self.model  # an evaluation may have compiled it: prepare it again
         try:
             with self.plugin.translate_errors(), self._saving_on_signal(*args, **kwargs):
                 result = super().train(checkpoint, *args, **kwargs)
@@ -427,33 +451,36 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
     @_unless_stock
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
-        """As stock; whole weights also fit a model that several devices share, and the other way round."""
+        """Load a checkpoint's weights, converting between full and FSDP-sharded ones if necessary."""
         folder, whole = Path(resume_from_checkpoint), None
         scattered = self.is_fsdp_enabled and self._has_several_disks  # no disk has all of FSDP's own files
         if scattered or saving.is_sharded(folder) != self.is_fsdp_enabled:
-            whole = saving.whole_weights(folder)
+            whole = saving.read_full_weights(folder)
         if scattered and not whole and saving.has_all_shards(self.plugin, folder):
             return  # the weights come with the optimizer's state
         if whole:
             plain = self.accelerator.unwrap_model(model or self.model, keep_torch_compile=False)
-            snapshot.load_untied(plain, whole)
+            snapshot.load_full_weights(plain, whole)
         else:
             super()._load_from_checkpoint(resume_from_checkpoint, model)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
-            with saving.same_optimizer(self.optimizer, self.plugin.settings.algorithm, checkpoint):
+            with saving.check_loaded_optimizer(self.optimizer, self.plugin.settings.algorithm, checkpoint):
                 self._load_optimizer(checkpoint)
 
     def _load_optimizer(self, checkpoint: str) -> None:
+        """Load the optimizer and scheduler from the workers' files, or else from the stock ones."""
         if self._is_stock and not lacks_mean(Path(checkpoint)):
             super()._load_optimizer_and_scheduler(checkpoint)
             return
         if saving.has_replicas(self.plugin, Path(checkpoint)):
-            saving.load(self.plugin, Path(checkpoint), self.lr_scheduler)
+            saving.load_worker_states(self.plugin, Path(checkpoint), self.lr_scheduler)
             return
         if self.plugin.handler.replicas_differ:
-            logger.warning("%s holds no workers' states: all go on from its weights and moments", checkpoint)
+            logger.warning(
+                "%s holds no workers' states: all resume from its weights and optimizer", checkpoint
+            )
         super()._load_optimizer_and_scheduler(checkpoint)
         saving.load_residuals(self.plugin, Path(checkpoint))
 
@@ -464,13 +491,12 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
 
 class DecentralizedTrainer(Decentralized, Trainer):
-    """``transformers.Trainer`` whose workers average parameters with neighbours, as the arguments say.
+    """A ``transformers.Trainer`` that trains with gossip or quantized All-Reduce, as its arguments say.
 
-    Takes what the stock Trainer takes. ``evaluate``, ``predict``, ``save_model`` and checkpoints hold the
-    consensus; after ``train`` every worker's model is the consensus.
+    It takes the stock Trainer's arguments. ``evaluate``, ``predict``, ``save_model`` and checkpoints use the
+    consensus, the mean of all workers. After ``train``, every worker's model holds it.
     """
 
 
 class DecentralizedSeq2SeqTrainer(Decentralized, Seq2SeqTrainer):
-    """``transformers.Seq2SeqTrainer`` whose workers average parameters with neighbours; generation too runs
-    on the consensus."""
+    """The ``Seq2SeqTrainer`` version of :class:`DecentralizedTrainer`; generation uses the consensus too."""

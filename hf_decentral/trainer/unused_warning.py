@@ -17,9 +17,9 @@ import torch.distributed as dist
 
 @cache
 def silence_unused_parameters_warning() -> None:
-    """Use up the warning on a reducer of one number, which sends nothing."""
+    """Trigger the one-time warning on a dummy reducer, and discard it. Nothing is sent."""
 
-    def provoke(_: float) -> float:
+    def trigger_warning(_: float) -> float:
         reducer_class: Any = vars(dist)["Reducer"]
         weight = torch.zeros(1, device="cpu", requires_grad=True)
         reducer = reducer_class([weight], [[0]], [4], dist.group.WORLD, find_unused_parameters=True)
@@ -29,4 +29,6 @@ def silence_unused_parameters_warning() -> None:
     # If another version of torch takes other arguments, the warning merely stays.
     with suppress(TypeError, RuntimeError, KeyError), warnings.catch_warnings(), torch.enable_grad():
         warnings.simplefilter("ignore")
-        torch.zeros(1, device="cpu").apply_(provoke)  # inside a tensor's method, C++ warnings become Python's
+        torch.zeros(1, device="cpu").apply_(
+            trigger_warning
+        )  # inside a tensor's method, C++ warnings become Python's

@@ -269,7 +269,7 @@ def _rows(loader: Any) -> list[float]:
     return [float(x.sum()) for x, _ in loader]
 
 
-def test_rows_go_on_in_the_middle_of_a_later_epoch(tmp_path: Path) -> None:
+def test_rows_resume_in_the_middle_of_a_later_epoch(tmp_path: Path) -> None:
     """With the seedable sampler the order of an epoch follows from its number (C2)."""
 
     def made() -> Run:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from accelerate.utils import ProjectConfiguration
 
-from hf_decentral.checkpoint.folder import Saving, check
+from hf_decentral.checkpoint.folder import Saving, verify_files
 from hf_decentral.errors import CheckpointError
 from tests.plugin.loops import Run, same
 from tests.processes import run
@@ -24,7 +24,7 @@ def _numbered(folder: Path) -> Run:
     return Run("ring", project_config=ProjectConfiguration(str(folder), automatic_checkpoint_naming=True))
 
 
-def test_a_resumed_run_goes_on_with_the_numbers(tmp_path: Path) -> None:
+def test_a_resumed_run_continues_the_numbering(tmp_path: Path) -> None:
     r = _numbered(tmp_path)
     for _ in range(2):
         r.train(1)
@@ -83,15 +83,15 @@ def _second_host_fails(rank: int, folder: str, in_place: bool) -> tuple[str, str
     for number in range(2):
         saving = Saving(target, rank, gather, in_place)
         if rank == number == 1:
-            saving._drop_former = saving._commit = _fails  # type: ignore[assignment,method-assign]
+            saving._delete_previous = saving._commit = _fails  # type: ignore[assignment,method-assign]
         saving.open()
-        saving.together(partial((saving.path / "part").write_text, str(number)))
+        saving.run_on_all_ranks(partial((saving.path / "part").write_text, str(number)))
         try:
             saving.commit({"number": number})
         except CheckpointError as error:
             text = str(error)
     gather(None)
-    check(target, ("part",), first=True)
+    verify_files(target, ("part",), first=True)
     return text, (target / "part").read_text(), os.listdir(target.parent)
 
 
@@ -110,7 +110,7 @@ def _unreadable(rank: int, folder: str) -> str:
     r.accelerator.save_state(folder)
     shutil.copytree(folder, Path(folder).parent / ".checkpoint.old") if rank == 0 else None
     if rank == 0:
-        Saving._drop_former = _fails  # type: ignore[assignment,method-assign]
+        Saving._delete_previous = _fails  # type: ignore[assignment,method-assign]
     try:
         r.accelerator.load_state(folder)
     except CheckpointError as error:
@@ -123,7 +123,7 @@ def _fails(*_: Any) -> None:
     raise PermissionError("not allowed")
 
 
-def test_a_recovery_that_fails_is_told_on_every_worker(tmp_path: Path) -> None:
+def test_a_recovery_that_fails_is_reported_on_every_worker(tmp_path: Path) -> None:
     for text in run(2, _unreadable, str(tmp_path / "checkpoint")):
         assert "worker 0: PermissionError: not allowed" in text
 
@@ -165,6 +165,6 @@ def test_a_kill_in_the_middle_of_writing_in_place(tmp_path: Path) -> None:
     (begun().path / "part").write_text("killed here")
     assert sorted(os.listdir(tmp_path)) == [".checkpoint.former", "checkpoint"]
     with pytest.raises(CheckpointError, match="not allowed"):
-        begun().together(_fails)
-    check(first.path, ("part",), first=True)
+        begun().run_on_all_ranks(_fails)
+    verify_files(first.path, ("part",), first=True)
     assert (first.path / "part").read_text() == "first" and os.listdir(tmp_path) == ["checkpoint"]

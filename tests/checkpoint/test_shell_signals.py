@@ -44,7 +44,7 @@ def check_it_waits(shell):
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_commands_pass_a_signal_on_and_wait(launcher, monkeypatch, number):
-    monkeypatch.setattr(launchers, "_accelerate", lambda *_: [str(launcher)])
+    monkeypatch.setattr(launchers, "_build_accelerate_command", lambda *_: [str(launcher)])
     Path("commands.sh").write_text(launchers.cluster_script([["first"], ["second"]], 2, 2))
     with start("sh", "commands.sh") as shell:
         assert shell.stdout.readline() == "started\n"
@@ -54,7 +54,9 @@ def test_commands_pass_a_signal_on_and_wait(launcher, monkeypatch, number):
 
 @pytest.mark.parametrize(("code", "runs"), [(0, 2), (3, 1)])
 def test_commands_run_in_turn_until_one_fails(launcher, monkeypatch, code, runs):
-    monkeypatch.setattr(launchers, "_accelerate", lambda *_: ["sh", "-c", f"echo run; exit {code}"])
+    monkeypatch.setattr(
+        launchers, "_build_accelerate_command", lambda *_: ["sh", "-c", f"echo run; exit {code}"]
+    )
     Path("commands.sh").write_text(launchers.cluster_script([["first"], ["second"]], 2, 2))
     with start("sh", "commands.sh") as shell:
         assert shell.stdout.read() == "run\n" * runs and shell.wait() == code

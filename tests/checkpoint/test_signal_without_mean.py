@@ -21,8 +21,9 @@ from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint import preemption
-from hf_decentral.checkpoint.folder import is_complete, lacks_mean
+from hf_decentral.checkpoint.folder import Saving, is_complete, lacks_mean
 from hf_decentral.checkpoint.preemption import Preempted
+from hf_decentral.engine.handler import gather_world
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.transport import Pending
 from hf_decentral.transport.exchange import own_payload
@@ -168,6 +169,34 @@ def due_work_is_postponed():
     stop_and_resume("epoch", per_device_train_batch_size=4, eval_strategy="epoch")
 
 
+def a_killed_rewrite_is_recovered():
+    due = {"save_strategy": "steps", "save_steps": STOP}
+    (whole := build("undisturbed")).train()
+    for name, resume in (("killed", "auto"), ("named", f"named/checkpoint-{STOP}")):
+        stop(name, **due)
+        Saving(Path(name, f"checkpoint-{STOP}"), dist.get_rank(), gather_world, in_place=True).open()
+        trainer = build(name, seed=1, **due)
+        trainer.train(resume)
+        assert torch.equal(weights(trainer.model), weights(whole.model)), resume
+
+
+def another_topology_leaves_the_checkpoint_intact():
+    due = {"eval_strategy": "steps", "eval_steps": STOP, "save_strategy": "steps", "save_steps": STOP}
+    stop("other", **due)
+    folder = Path("other", f"checkpoint-{STOP}")
+    assert "resume_from_checkpoint" in (folder / "NO_MODEL_HERE.txt").read_text()
+    before = {path.name: path.read_bytes() for path in folder.iterdir()}
+    for strategy in ("steps", "best"):
+        how = {**due, "save_strategy": strategy, "metric_for_best_model": "loss", "topology": "allreduce"}
+        trainer = build("other", **how)
+        trainer.train(str(folder))
+        assert evaluations(trainer)[0][0] == STOP
+        assert before == {path.name: path.read_bytes() for path in folder.iterdir()}
+    build("other", **due, topology="allreduce").train()  # a new run overwrites it with a stock checkpoint
+    dist.barrier()
+    assert is_complete(folder) and not lacks_mean(folder) and not list(folder.glob("decentral*"))
+
+
 def it_is_never_taken_for_the_mean():
     replicas = stop("kept", save_strategy="steps", save_steps=1, save_total_limit=1)
     assert sorted(os.listdir("kept")) == ["checkpoint-2", "checkpoint-3"]
@@ -192,6 +221,8 @@ def _trainers(rank, root):
     results = {"shared": stop_and_resume("shared"), "lora": stop_and_resume("lora", lora=True)}
     stop_and_resume("before", topology="then(ring, 4, allreduce)", reference=True)
     due_work_is_postponed()
+    a_killed_rewrite_is_recovered()
+    another_topology_leaves_the_checkpoint_intact()
     it_is_never_taken_for_the_mean()
     with own_disk(root, rank):
         results["disk0/out"] = stop_and_resume("out", averaging="int8", save_workers=False)

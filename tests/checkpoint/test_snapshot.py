@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from hf_decentral.averaging.rules import apply_rules, parse_rules
-from hf_decentral.checkpoint.snapshot import clone_state_dict, frozen
+from hf_decentral.checkpoint.snapshot import clone_state_dict, list_frozen_keys
 
 
 class Quantized(nn.Linear):
@@ -23,7 +23,7 @@ def test_a_copy_keeps_what_is_tied_and_knows_what_is_frozen() -> None:
     model = nn.Sequential(nn.Linear(2, 3), Quantized(3, 2), nn.BatchNorm1d(2))
     model[1].requires_grad_(False)
     model[2].weight = model[2].bias
-    assert frozen(model) == {"1.weight", "1.bias", "1.weight.scale"}
+    assert list_frozen_keys(model) == {"1.weight", "1.bias", "1.weight.scale"}
     state = model.state_dict()
     copied = clone_state_dict(state)
     assert copied.keys() == state.keys()
@@ -37,4 +37,4 @@ def test_what_a_worker_froze_of_its_own_is_in_its_snapshot() -> None:
     """Nobody else has it, unlike other frozen weights."""
     model = nn.Linear(2, 3).requires_grad_(False)
     apply_rules(model, (), parse_rules("plain; bias: own")[1])
-    assert frozen(model) == {"weight"}
+    assert list_frozen_keys(model) == {"weight"}

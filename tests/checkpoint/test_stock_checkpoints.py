@@ -66,7 +66,7 @@ def _numbered(rank, folder):
         assert list(plugin.steps(2)) == [0, 1]
     assert "holds no step" in warning.call_args.args[0]
     accelerator, *_ = prepared(3, lambda params: torch.optim.Adam([{"params": p} for p in params]))
-    with pytest.raises(CheckpointError, match="not all of it fits"):
+    with pytest.raises(CheckpointError, match="ValueError.*parameter groups"):
         accelerator.load_state()
 
 

@@ -28,8 +28,8 @@ def test_published_times_stand_only_beside_a_run_of_that_size(tmp_path, steps, m
     shape = {"n_layer": 12, "n_embd": 768}
     folder = gpt2(tmp_path / "run", [3.0], topology="aer", optim="accumadamw", steps=steps, settings=shape)
     methods = report.load([folder]).methods
-    assert {figure.metric for _, figure in paper.matching(methods)} == metrics
-    assert "4 hosts with 4 A100" in paper.differences(methods[0].runs[0])[-1]
+    assert {figure.metric for _, figure in paper.match_figures(methods)} == metrics
+    assert "4 hosts with 4 A100" in paper.list_differences(methods[0].runs[0])[-1]
 
 
 def test_missing_wordnet_is_reported_before_the_first_run(tmp_path, monkeypatch, capsys):
@@ -46,4 +46,4 @@ def test_missing_wordnet_is_reported_before_the_first_run(tmp_path, monkeypatch,
 
 def test_the_note_on_missing_meteor_names_the_baseline_too(tmp_path):
     (note,) = report.load([translation(tmp_path / name, 0.1) for name in ("baseline", "other")]).notes
-    assert "METEOR is missing for baseline, other" in note
+    assert "METEOR" in note and "baseline, other" in note

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import torch
 import yaml
 from transformers import AutoTokenizer, GPT2LMHeadModel
 
+from hf_decentral.config.settings import Given
 from hf_decentral.experiments.recipe import parse
 from tests.scripts.launches import CONFIGS, ROOT, accelerate, lines, run, script, torchrun
 from tests.warm import PYTHON
@@ -88,6 +90,11 @@ def test_recipes_hold_flags_only(path: Path) -> None:
         assert type(getattr(settings, name)) is type(value)
 
 
+def test_every_setting_of_the_plugin_is_a_flag() -> None:
+    flags = {field.name for field in fields(script().Settings)}
+    assert flags >= set(Given.__annotations__) >= {"algorithm", "join_timeout"}
+
+
 def test_the_paper_s_form_of_the_model_and_the_same_weights_under_either_launcher(tmp_path: Path) -> None:
     form = ("--bias=false", "--vocab_size=320", "--gradient_accumulation_steps=2", "--mixed_precision=bf16")
     how = (*form, "--max_steps=3", "--seed=3", "--dropout=0.1", "--horizon=steps", "--topology=complete")
@@ -108,6 +115,14 @@ def test_the_paper_s_form_of_the_model_and_the_same_weights_under_either_launche
     assert run(torchrun(2), tmp_path / "b", *same_batch)["identity"] == launched["identity"]
     again = weights(tmp_path / "b")
     assert all(torch.equal(model[name], again[name]) for name in model)
+
+
+def test_diloco_sends_once_a_period_and_lowers_the_loss(tmp_path: Path) -> None:
+    output = tmp_path / "out"
+    summary = run(torchrun(2), output, "--algorithm=diloco", "--period=4", "--max_steps=12", "--lr=0.01")
+    assert (summary["topology"], summary["averaging"]) == ("every(4, complete)", "diloco")
+    assert summary["optim"] == "adamw" and summary["val_loss"] < math.log(300) - 0.2
+    assert len({line["sent_bytes"] for line in lines(output)[:11]}) == 3  # before, and after two rounds
 
 
 def test_one_plain_process(tmp_path: Path) -> None:

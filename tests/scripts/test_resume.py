@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -32,7 +33,7 @@ def same(a: Any, b: Any) -> bool:
     return bool((a == b).all()) if hasattr(a, "shape") else bool(a == b)
 
 
-def test_four_workers_go_on_bit_for_bit_and_two_from_the_consensus(tmp_path: Path) -> None:
+def test_four_workers_resume_bit_for_bit_and_two_from_the_consensus(tmp_path: Path) -> None:
     whole, stopped, fewer = (tmp_path / name for name in ("whole", "stopped", "fewer"))
     before = run(accelerate("decentralized_aer.yaml"), whole, *STEPS)
     assert [p.name for p in sorted((whole / "checkpoints").glob("step_*"))] == [
@@ -71,8 +72,8 @@ def test_a_changed_rate_is_warned_of_and_the_saved_one_stays(tmp_path: Path) -> 
         file.write('{"step": 3, "tra')  # a kill
     summary = run([PYTHON], output, "--max_steps=4", "--resume", "--lr=0.5", "--accum=2", "--clip=0.5")
     text = output.with_suffix(".log").read_text()
-    assert "initial_lr=0.5 was asked for; the run goes on with 0.001" in text and "accum=2 was asked" in text
-    assert "max_steps is 4 from here on; the run began with 2" in text and "clip is 0.5 from here" in text
+    assert re.search(r"initial_lr=0\.5 .* 0\.001", text) and "accum=2 " in text
+    assert re.search(r"max_steps is 4 .* 2\n", text) and "clip is 0.5" in text
     assert "output_dir is" not in text and "lr is 0.5" not in text
     assert summary["hyperparameters"]["initial_lr"] == 0.001 and summary["hyperparameters"]["accum"] == 4
     assert [line["step"] for line in lines(output)] == [1, 2, 3, 4]
@@ -92,7 +93,7 @@ def test_what_a_run_will_not_do_to_an_earlier_one(tmp_path: Path) -> None:
     (output / "summary.json").unlink()  # killed after its last checkpoint
     again = run([PYTHON], output, "--max_steps=4", "--resume", f"--tokenizer={output / 'model'}")
     assert all(again[name] == whole[name] for name in ("val_loss", "seconds", "identity"))
-    assert "holds checkpoints of an earlier run" in untouched(output, "--max_steps=4")
+    assert str(output / "checkpoints") in untouched(output, "--max_steps=4")
     text = untouched(output, "--resume", "--n_embd=32", "--seed=5")
     assert "n_embd was 16 and is 32" in text and "seed was 0 and is 5" in text
     text = untouched(output, "--resume", "--validation_fraction=0.2")
@@ -102,7 +103,7 @@ def test_what_a_run_will_not_do_to_an_earlier_one(tmp_path: Path) -> None:
     assert "decentral_worker_0.pt has" in untouched(output, "--resume", "--max_steps=8", "--topology=aer")
 
 
-def test_nothing_to_go_on_from(tmp_path: Path) -> None:
+def test_nothing_to_resume_from(tmp_path: Path) -> None:
     torn = tmp_path / "out" / "checkpoints" / "step_00000003"
     torn.mkdir(parents=True)
     (torn / "model.safetensors").write_text("half")

@@ -72,7 +72,7 @@ def test_a_run_with_scores_that_sacrebleu_finds_again(tmp_path: Path, flags: lis
         )
 
 
-def test_it_goes_on_where_it_stopped_and_fine_tunes_what_it_saved(tmp_path: Path) -> None:
+def test_it_resumes_where_it_stopped_and_fine_tunes_what_it_saved(tmp_path: Path) -> None:
     launcher, saving = accelerate("decentralized_aer.yaml", 2), ["--save_strategy=steps", "--save_steps=3"]
     common = ["--topology=ring", "--optim=dadamw", *saving]
     # As released versions trained: the resumed run must take this from the checkpoint.
@@ -125,7 +125,7 @@ def test_a_test_set_with_an_empty_reference_an_empty_source_and_a_copy(tmp_path:
         assert 0 <= summary["meteor"] <= 1
 
 
-def test_bad_data_is_told_in_a_sentence(tmp_path: Path) -> None:
+def test_bad_data_gives_a_short_error(tmp_path: Path) -> None:
     good = [{"translation": {"en": "One more time.", "de": "Noch einmal."}}] * 8
     other = pairs(tmp_path / "columns.jsonl", [{"english": "One.", "german": "Eins."}])
     assert "english" in refused(tmp_path / "o1", f"--train_file={other}")

@@ -44,7 +44,7 @@ def wait_for_steps(process: subprocess.Popen[str], output: Path, count: int = 3)
         (["--recipe={folder}/recipe.yaml"], "max_step"),
     ],
 )
-def test_bad_settings_are_told_in_a_sentence(tmp_path: Path, arguments: list[str], expected: str) -> None:
+def test_bad_settings_give_a_short_error(tmp_path: Path, arguments: list[str], expected: str) -> None:
     (tmp_path / "empty.txt").write_text("")
     (tmp_path / "binary.txt").write_bytes(b"ab\0cd")
     (tmp_path / "small.txt").write_text("a few words")

@@ -109,7 +109,7 @@ def test_a_stock_optimizer_without_a_topology_has_no_neighbours_to_average_with(
         assert (resolve_arguments(args).topology, resolve_arguments(args).averaging) == ("allreduce", code)
 
 
-def test_the_source_of_a_topology_is_told_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_source_of_a_topology_is_reported_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     args = DecentralizedTrainingArguments("out", optim="adamw_torch")
     assert "topology=allreduce (default)" in make_plugin(args).settings.describe()
     given = DecentralizedTrainingArguments("out", optim="accumadam", topology="ring")

@@ -84,6 +84,6 @@ def _twice(rank: int, folder: str) -> tuple[list[str], bool]:
     return [*names, handle.topology.name], bool(torch.isfinite(weights(result.model)).all())
 
 
-def test_training_again_goes_on_with_the_trial_and_then_with_the_choice(tmp_path: Path) -> None:
+def test_training_again_resumes_with_the_trial_and_then_with_the_choice(tmp_path: Path) -> None:
     for names, finite in run(2, _twice, str(tmp_path)):
         assert finite and names[0] == "auto" and names[1] != "auto" and names[1:] == [names[1]] * 3

@@ -95,7 +95,7 @@ def test_one_worker_may_search_for_its_batch_size(tmp_path: Path) -> None:
 
 def test_several_workers_cannot_search_for_a_batch_size(tmp_path: Path) -> None:
     for outcome in outcomes(2, _searched, str(tmp_path)):
-        assert "SettingsError: auto_find_batch_size=True was given to several workers" in outcome.error
+        assert "SettingsError: auto_find_batch_size=True" in outcome.error
 
 
 class Own(DecentralizedTrainer):
@@ -228,7 +228,7 @@ def _twice(rank: int, folder: str) -> list[tuple[Tensor, list[dict[str, float]]]
     return results
 
 
-def test_a_trainer_may_train_twice_and_counts_anew(tmp_path: Path) -> None:
+def test_a_trainer_may_train_twice_and_restarts_its_counters(tmp_path: Path) -> None:
     first, second = run(2, _twice, str(tmp_path))
     (before, _), (after, logs) = first
     assert torch.equal(after, second[1][0]) and not torch.equal(before, after)

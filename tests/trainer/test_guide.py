@@ -59,7 +59,7 @@ def test_an_interrupt_ends_the_training_with_a_checkpoint(tmp_path: Path) -> Non
     assert (out / "model.safetensors").read_bytes() == (checkpoint / "model.safetensors").read_bytes()
 
 
-def test_every_argument_of_ours_is_told_of() -> None:
+def test_every_argument_of_ours_is_documented() -> None:
     text = GUIDE.read_text()
     rows = "".join(re.findall(r"^\| (`.*?) \|", SETTINGS.read_text(), re.MULTILINE))
     for argument in dataclasses.fields(DecentralizedArguments):

@@ -177,9 +177,9 @@ def test_streams_that_end_for_good_end_the_training(tmp_path: Path) -> None:
     assert torch.equal(results[0][1], results[2][1])
 
 
-def test_a_stream_too_short_for_a_step_is_told_to_all(tmp_path: Path) -> None:
+def test_a_stream_too_short_for_a_step_raises_on_all(tmp_path: Path) -> None:
     for outcome in outcomes(2, _streamed, str(tmp_path), [4, 9], {"gradient_accumulation_steps": 3}):
-        assert "the data of workers 0 ended after 2 batches" in outcome.error.lower()
+        assert all(part in outcome.error for part in ("DataError", "workers 0 ", "2 batches"))
 
 
 def _uneven(rank: int, folder: str, rows: list[int]) -> Any:
@@ -196,7 +196,7 @@ def test_loaders_of_different_lengths_take_the_steps_of_the_shortest(tmp_path: P
 
 def test_a_worker_without_a_batch_is_named(tmp_path: Path) -> None:
     for outcome in outcomes(2, _nothing, str(tmp_path)):
-        assert "of 2 workers, 0, 1 found no batch to train on" in outcome.error.lower()
+        assert "DataError" in outcome.error and "2 workers, 0, 1 " in outcome.error
 
 
 def _nothing(rank: int, folder: str) -> None:

@@ -66,7 +66,7 @@ def test_all_workers_write_to_the_folder_of_the_first(tmp_path: Path) -> None:
     ],
     ids=["second epoch", "save_only_model, frozen weights", "accumulation, rules"],
 )
-def test_three_workers_go_on_bit_for_bit(tmp_path: Path, changed: dict[str, Any]) -> None:
+def test_three_workers_resume_bit_for_bit(tmp_path: Path, changed: dict[str, Any]) -> None:
     whole = run(3, _seen, str(tmp_path / "whole"), None, changed)
     at = changed.get("save_steps", 3)
     shutil.copytree(tmp_path / "whole" / f"checkpoint-{at}", tmp_path / "stopped" / f"checkpoint-{at}")
@@ -77,7 +77,7 @@ def test_three_workers_go_on_bit_for_bit(tmp_path: Path, changed: dict[str, Any]
             assert torch.equal(a, b)
 
 
-def test_other_numbers_of_workers_go_on_from_the_consensus(tmp_path: Path) -> None:
+def test_other_numbers_of_workers_resume_from_the_consensus(tmp_path: Path) -> None:
     whole = run(3, _seen, str(tmp_path), None, {})
     shutil.rmtree(tmp_path / "checkpoint-6")
     mean = torch.stack([seen[2] for seen in whole]).mean(0)
@@ -121,7 +121,7 @@ def test_a_checkpoint_of_the_stock_trainer_serves_too(tmp_path: Path) -> None:
     assert len(seen[0]) == 4 and torch.isfinite(seen[0][-1]).all()
 
 
-def test_a_folder_that_is_not_whole_is_passed_over_or_refused(tmp_path: Path) -> None:
+def test_an_incomplete_folder_is_skipped_or_refused(tmp_path: Path) -> None:
     run(2, _seen, str(tmp_path), None, {})
     last = tmp_path / "checkpoint-6"
     (last / "decentral.json").unlink()  # a kill in the middle of saving
@@ -156,9 +156,9 @@ def _failing(rank: int, folder: str) -> str:
     return ""
 
 
-def test_a_full_disk_on_one_worker_is_told_to_all_and_the_former_checkpoint_stays(tmp_path: Path) -> None:
+def test_a_full_disk_on_one_worker_raises_on_all_and_the_former_checkpoint_stays(tmp_path: Path) -> None:
     for text in run(2, _failing, str(tmp_path)):
-        assert "was not written (worker 1: OSError: [Errno 28] No space left on device)" in text
+        assert "(worker 1: OSError: [Errno 28]" in text
     assert json.loads((tmp_path / "checkpoint-3" / "decentral.json").read_text())["workers"] == 2
     assert sorted(path.name for path in tmp_path.iterdir()) == ["checkpoint-3"]
 

@@ -73,7 +73,7 @@ def test_a_translation_script_generates_with_the_consensus(tmp_path: Path) -> No
     assert len(set(lines)) == 1 and lines[0].startswith("DecentralizedSeq2SeqTrainer rows 7 5 sum ")
 
 
-def test_what_cannot_be_run_is_told_in_a_sentence(tmp_path: Path) -> None:
+def test_what_cannot_be_run_gives_a_short_error(tmp_path: Path) -> None:
     (line,) = told([PYTHON], "nowhere.py", code=1)
     assert line.startswith("LaunchError (worker 0): There is no file 'nowhere.py'")
     script = str(EXAMPLES / "causal_lm.py")

@@ -1,4 +1,4 @@
-"""Which checkpoints go when there are too many."""
+"""Rotation of a Trainer's checkpoints."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from transformers.trainer_utils import rotate_checkpoints
 
-from hf_decentral.trainer.saving import rotate
+from hf_decentral.trainer import saving
 
 
 def _fill(folder: Path, finite: list[bool]) -> Path:
@@ -26,9 +26,11 @@ def _left(folder: Path) -> list[int]:
 
 @pytest.mark.parametrize("limit", [None, 0, 1, 2, 3, 9])
 @pytest.mark.parametrize("best", [None, 8, 9, 11])
-def test_finite_ones_go_as_in_the_trainer(tmp_path: Path, limit: int | None, best: int | None) -> None:
+def test_finite_checkpoints_rotate_as_in_the_stock_trainer(
+    tmp_path: Path, limit: int | None, best: int | None
+) -> None:
     left = []
-    for delete in (rotate, rotate_checkpoints):
+    for delete in (saving.rotate_checkpoints, rotate_checkpoints):
         folder = _fill(tmp_path / "out", [True] * 4)
         delete(str(folder), limit, None if best is None else str(folder / f"checkpoint-{best}"))
         left.append(_left(folder))
@@ -45,16 +47,18 @@ def test_finite_ones_go_as_in_the_trainer(tmp_path: Path, limit: int | None, bes
         ([True, False, False, True], 1, None, [11]),
     ],
 )
-def test_the_last_finite_one_never_goes(
+def test_the_last_finite_checkpoint_is_kept(
     tmp_path: Path, finite: list[bool], limit: int, best: int | None, left: list[int]
 ) -> None:
     folder = _fill(tmp_path, finite)
-    rotate(str(folder), limit, None if best is None else str(folder / f"checkpoint-{best}"))
+    saving.rotate_checkpoints(
+        str(folder), limit, None if best is None else str(folder / f"checkpoint-{best}")
+    )
     assert _left(folder) == left
 
 
-def test_a_checkpoint_that_is_not_whole_is_not_taken_for_the_last_finite_one(tmp_path: Path) -> None:
+def test_an_incomplete_checkpoint_does_not_count_as_finite(tmp_path: Path) -> None:
     folder = _fill(tmp_path, [True, True, False])
     (folder / "checkpoint-9" / "decentral.json").unlink()
-    rotate(str(folder), 1, None)
+    saving.rotate_checkpoints(str(folder), 1, None)
     assert _left(folder) == [8, 10]

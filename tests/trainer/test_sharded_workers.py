@@ -75,7 +75,7 @@ def began(
     return weights(run.model), run.evaluate()["eval_loss"]
 
 
-def test_two_devices_train_as_one_and_go_on_from_each_other(tmp_path: Path):
+def test_two_devices_train_as_one_and_resume_from_each_other(tmp_path: Path):
     one, two = str(tmp_path / "1"), str(tmp_path / "2")
     (whole, loss), (shared, same) = run(2, began, 1, one, 3)[0], run(4, began, 2, two, 3)[0]
     # Though rows have different numbers of tokens.
@@ -86,7 +86,7 @@ def test_two_devices_train_as_one_and_go_on_from_each_other(tmp_path: Path):
         assert torch.equal(resumed, saved)
 
 
-def test_gradients_in_codes_go_on_bit_for_bit(tmp_path: Path):
+def test_quantized_gradients_resume_bit_for_bit(tmp_path: Path):
     how = {"topology": "allreduce", "averaging": "int4", "hosts": "2,2"}
     whole = run(4, trained, str(tmp_path), False, how)
     again = run(4, trained, str(tmp_path), True, how)

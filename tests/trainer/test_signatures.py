@@ -150,7 +150,7 @@ def overridden(ours: type, theirs: Iterable[type]) -> list[Callable[..., Any]]:
     return [getattr(item, "__func__", item) for item in own]
 
 
-def test_everything_that_is_overridden_is_told_above() -> None:
+def test_everything_that_is_overridden_is_listed_above() -> None:
     pairs = (
         (Decentralized, (Trainer,)),
         (Preemptible, (Trainer,)),

@@ -74,7 +74,7 @@ def _stopped(rank: int, folder: str, changed: dict[str, Any]) -> list[list[Tenso
     ],
     ids=["two loader processes", "second epoch", "between two epochs", "a rest of no whole step"],
 )
-def test_a_run_on_a_stream_goes_on_bit_for_bit(tmp_path: Path, changed: dict[str, Any]) -> None:
+def test_a_run_on_a_stream_resumes_bit_for_bit(tmp_path: Path, changed: dict[str, Any]) -> None:
     """An epoch has 5 batches for each of the two workers; one that had ended takes no further step (J3)."""
     for whole, ended, again in run(2, _stopped, str(tmp_path), changed):
         assert len(whole) == changed["max_steps"] + 1

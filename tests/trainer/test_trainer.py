@@ -50,10 +50,10 @@ def _unnamed(rank: int, folder: str) -> list[str]:
     return heard
 
 
-def test_all_reduce_that_nobody_asked_for_is_told_once(tmp_path: Path) -> None:
+def test_all_reduce_that_nobody_asked_for_is_reported_once(tmp_path: Path) -> None:
     first, second = run(2, _unnamed, str(tmp_path))
-    (line,) = [line for line in first if "nobody named a topology" in line]
-    assert "adamw_torch stays with All-Reduce" in line and second == []
+    (line,) = [line for line in first if "--topology aer" in line]
+    assert "adamw_torch" in line and "All-Reduce" in line and second == []
 
 
 def _gradients_as(rank: int, folder: str) -> list[torch.Tensor]:
@@ -147,9 +147,9 @@ def test_one_worker_may_save_alone_after_training(tmp_path: Path) -> None:
     assert (tmp_path / "model.safetensors").is_file()
 
 
-def test_one_worker_that_saves_alone_in_training_is_told(tmp_path: Path) -> None:
+def test_one_worker_that_saves_alone_in_training_is_reported(tmp_path: Path) -> None:
     first, second = outcomes(2, _saved_alone, str(tmp_path), "in training")
-    assert "called save_model(), and not every worker did" in first.error
+    assert "MismatchError" in first.error and "called save_model()" in first.error
     assert "is_world_process_zero" in first.error
     assert second.error
 

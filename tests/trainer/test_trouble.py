@@ -91,7 +91,7 @@ def _empty(rank: int, folder: str, workers: list[int]) -> None:
 
 
 @pytest.mark.parametrize("workers", [[1], [0, 1, 2]])
-def test_an_empty_data_set_is_told_to_all(tmp_path: Path, workers: list[int]) -> None:
+def test_an_empty_data_set_raises_on_all(tmp_path: Path, workers: list[int]) -> None:
     for outcome in outcomes(3, _empty, str(tmp_path), workers):
         output = f"holds no rows (workers {', '.join(map(str, workers))} of 3)"
         assert output in outcome.error and "DataError" in outcome.error
@@ -121,9 +121,9 @@ def _alone(rank: int, folder: str, when: str) -> None:
 
 
 @pytest.mark.parametrize("when", ["before training", "in training", "after training"])
-def test_an_evaluation_of_one_worker_alone_is_told(tmp_path: Path, when: str) -> None:
+def test_an_evaluation_of_one_worker_alone_is_reported(tmp_path: Path, when: str) -> None:
     first, second = outcomes(2, _alone, str(tmp_path), when, timeout=60)
-    assert "Worker 0 called evaluate() or predict(), and not every worker did" in first.error
+    assert "MismatchError: Worker 0" in first.error and "evaluate()" in first.error
     assert second.error or when == "after training"  # it had all it wanted
 
 
@@ -131,9 +131,9 @@ def _predicted(rank: int, folder: str, rows: list[int]) -> int:
     return len(trainer(folder, **GOSSIP).predict(Rows(rows[rank])).predictions)
 
 
-def test_workers_that_evaluate_different_data_are_told(tmp_path: Path) -> None:
+def test_workers_that_evaluate_different_data_are_reported(tmp_path: Path) -> None:
     for outcome in outcomes(3, _predicted, str(tmp_path), [9, 9, 70], timeout=60):
-        assert "disagree on the data to evaluate: worker 2 has 3 batches of 70 rows" in outcome.error
+        assert "MismatchError" in outcome.error and "worker 2 has 3 batches of 70 rows" in outcome.error
         assert "1 batch of 9 rows" in outcome.error
 
 
