@@ -1,4 +1,4 @@
-"""Run an experiment job by job, and report it: the code behind ``reproduce`` and ``demo``."""
+"""Run an experiment job by job and report its results; this implements ``reproduce`` and ``demo``."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Runner:
             self._print(about)
             pending = self._list_pending(launcher.platform, computed)
             self._warn_of_wordnet(pending)
-            self._preflight(pending, offline=launcher.emulated is not None)
+            self._check_flags_and_data(pending, offline=launcher.emulated is not None)
             for state in pending:
                 self._train(state, launcher)
         self._write_report(about, computed)
@@ -151,7 +151,7 @@ class Runner:
         (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
         state.prepare_folder(self.overwrite)
 
-    def _preflight(self, pending: Sequence[RunState], offline: bool) -> None:
+    def _check_flags_and_data(self, pending: Sequence[RunState], offline: bool) -> None:
         """Check variants' own flags before the baseline trains, and download what emulated hosts cannot."""
         own_flags = self.experiment.variant_flags
         distinct = {state.job.variant if state.job.variant in own_flags else "": state for state in pending}

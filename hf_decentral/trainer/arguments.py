@@ -114,6 +114,12 @@ def adopt_optimizer(args: Any) -> None:
     args.optim = args._adopted_optim = name
 
 
+def warn_if_optim_unused(args: Any, script_optimizer: Any) -> None:
+    """Warn if ``--optim`` names one of our optimizers, but the script passes its own to the Trainer."""
+    if is_our_optimizer(args.optim) and script_optimizer:
+        warn_once(f"--optim {args.optim} is not used: the script passes its own optimizer to the Trainer.")
+
+
 def may_revert_optimizer(args: Any) -> bool:
     """Return whether an algorithm has replaced the default optimizer by one that cannot read its state."""
     name = _get_optimizer_name(args.optim)

@@ -22,7 +22,6 @@ from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.folder import Saving, lacks_mean
 from hf_decentral.checkpoint.state import build_manifest, warn_if_drifted
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving
 from hf_decentral.trainer.consensus import Consensus, WorkerMetrics
@@ -77,10 +76,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
                 "load it without that argument, and shard it by FSDP2 in the launch file; or use the "
                 "topology allreduce with plain averaging",
             )
-        if arguments.is_our_optimizer(self.args.optim) and (self.optimizer or self.optimizer_cls_and_kwargs):
-            warn_once(
-                f"--optim {self.args.optim} is not used: the script passes its own optimizer to the Trainer."
-            )
+        arguments.warn_if_optim_unused(self.args, self.optimizer or self.optimizer_cls_and_kwargs)
         # On the instance: axolotl compiles the source of the first two again, and replaces them in the class.
         # A subclass may replace the others with code that needs a model file.
         for name, wrapper in (
@@ -339,7 +335,6 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
         """
         gather, diverged = self._make_gather("a checkpoint"), self.plugin.find_diverged(self.model)
-        run_folder = self._get_output_dir(trial)
         folder = self._get_checkpoint_folder(trial)
         # Delete no checkpoint before this one is complete.
         limit, self.args.save_total_limit = self.args.save_total_limit, None
@@ -362,7 +357,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         finally:
             self._deferred_errors, self.args.save_total_limit = None, limit
         if writing.is_writer:
-            saving.rotate_checkpoints(run_folder, limit, self.state.best_model_checkpoint)
+            saving.rotate_checkpoints(self._get_output_dir(trial), limit, self.state.best_model_checkpoint)
 
     def _write_checkpoint(
         self, save: Callable[[], None], folder: Path, diverged: Sequence[torch.Tensor]
