@@ -275,7 +275,7 @@ def build_run(s: Settings) -> Run:
     optimizer = plugin.optimizer(model, s.optim, **rates, betas=betas)  # (*)
     warmup, min_lr = min(s.warmup_steps, s.max_steps // 2), s.lr / 10 if s.min_lr is None else s.min_lr
     scheduler = get_cosine_with_min_lr_schedule_with_warmup(optimizer, warmup, s.max_steps, min_lr=min_lr)
-    length.fit(scheduler, warmup)
+    length.stretch_schedule(scheduler, warmup)
     # The batches are not prepared: each worker reads its own part already.
     prepared = accelerator.prepare(model, optimizer, scheduler)
     accelerator.init_trackers("logs", config={k: v for k, v in asdict(s).items() if v is not None})
@@ -333,7 +333,7 @@ def train(run: Run) -> dict[str, Any]:
         length.update(step, run.meter, run.plugin.handler.gather)
         bar.total = length.total
         bar.update(step - bar.n)
-        evaluated = length.validates(step)
+        evaluated = length.should_validate(step)
         logged, saved = evaluated or step % s.log_every == 0, s.save_every > 0 and step % s.save_every == 0
         paused, continues = evaluated or saved, step < length.total
         if paused and continues and run.plugin.gossips:  # the mean of all workers may take too long

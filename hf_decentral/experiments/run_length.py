@@ -69,7 +69,7 @@ class RunLength:
         self.total = step + remaining
         self._next_estimate = step + max(1, min(step, remaining // 2))
 
-    def validates(self, step: int) -> bool:
+    def should_validate(self, step: int) -> bool:
         """Return whether to validate after ``step`` steps. Call it once for each step."""
         if step == self.total or not self._eval_every:
             return step == self.total
@@ -79,7 +79,7 @@ class RunLength:
         self._validations = max(before, due)
         return due > before
 
-    def fit(self, scheduler: LambdaLR, warmup: int) -> None:
+    def stretch_schedule(self, scheduler: LambdaLR, warmup: int) -> None:
         """Stretch a scheduler to the estimated total; its warm-up takes at most half of the run."""
         if self._seconds is not None:
             scheduler.lr_lambdas = [

@@ -13,7 +13,7 @@ def train(length, step_seconds, start=0, spent=0.0, stop=None):
     """Follow the script's loop with a template of 200 steps, 20 of them warm-up."""
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=1)
     scheduler = get_cosine_with_min_lr_schedule_with_warmup(optimizer, 20, 200, min_lr=0.1)
-    length.fit(scheduler, 20)
+    length.stretch_schedule(scheduler, 20)
     run = SimpleNamespace(seconds=spent, steps=start, rates=[], validations=[], gathers=0)
     meter = SimpleNamespace(lap=lambda step: None, totals=lambda: {"seconds": run.seconds})
     plugin = SimpleNamespace(
@@ -30,7 +30,7 @@ def train(length, step_seconds, start=0, spent=0.0, stop=None):
         run.steps, run.seconds = done + 1, run.seconds + step_seconds(done)
         run.rates += scheduler.get_last_lr()
         length.update(run.steps, meter, gather)
-        if length.validates(run.steps):
+        if length.should_validate(run.steps):
             run.validations.append(run.steps)
         if run.steps == stop:
             break
