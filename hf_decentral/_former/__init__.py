@@ -23,29 +23,29 @@ from hf_decentral._former.signatures import PATCHES
 _PACKAGE = "hf_decentral."
 
 
-def _children(module: str, table: dict[str, Any]) -> list[str]:
+def _list_children(module: str, table: dict[str, Any]) -> list[str]:
     return [old.rpartition(".")[2] for old in table if old.rpartition(".")[0] == module]
 
 
-def _warn(old: str, homes: Sequence[str]) -> None:
+def _warn_moved(old: str, homes: Sequence[str]) -> None:
     if successors := [_PACKAGE + home for home in homes if not home.startswith("_former")]:
         warnings.warn(f"{_PACKAGE}{old} moved to {', '.join(successors)}", FutureWarning, stacklevel=3)
 
 
-def _forward(module: ModuleType, homes: Sequence[ModuleType] = ()) -> None:
+def _add_forwarding(module: ModuleType, homes: Sequence[ModuleType] = ()) -> None:
     """Look up the names that a module lacks in the tables, then in ``homes``."""
     short, fallback = module.__name__.removeprefix(_PACKAGE), vars(module).get("__getattr__")
 
     def find(name: str) -> Any:
         old = f"{short}.{name}"
         if old in NAMES:
-            _warn(old, [NAMES[old]])
+            _warn_moved(old, [NAMES[old]])
             return resolve_name(_PACKAGE + NAMES[old])
         if old in MODULES:
             return import_module(_PACKAGE + old)
         if name == "__all__" and homes:
             exported = (item for home in homes for item in getattr(home, name, dir(home)))
-            return [*(item for item in exported if not item.startswith("_")), *_children(short, NAMES)]
+            return [*(item for item in exported if not item.startswith("_")), *_list_children(short, NAMES)]
         for home in homes:
             if not name.startswith("__") and hasattr(home, name):
                 return getattr(home, name)
@@ -54,7 +54,7 @@ def _forward(module: ModuleType, homes: Sequence[ModuleType] = ()) -> None:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     vars(module)["__getattr__"] = find
-    if _children(short, MODULES):
+    if _list_children(short, MODULES):
         vars(module).setdefault("__path__", [])  # only packages have submodules
 
 
@@ -63,8 +63,8 @@ class _AliasLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__.removeprefix(_PACKAGE)
-        _warn(old, MODULES[old])
-        _forward(module, [import_module(_PACKAGE + home) for home in MODULES[old]])
+        _warn_moved(old, MODULES[old])
+        _add_forwarding(module, [import_module(_PACKAGE + home) for home in MODULES[old]])
 
 
 class _ExtendingLoader(Loader):
@@ -78,7 +78,7 @@ class _ExtendingLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        _forward(module)
+        _add_forwarding(module)
         for patch in PATCHES.get(module.__name__.removeprefix(_PACKAGE), ()):
             patch(module)
 
@@ -94,7 +94,9 @@ class _Finder(MetaPathFinder):
         short = fullname.removeprefix(_PACKAGE)
         if short in MODULES:
             return ModuleSpec(fullname, _AliasLoader())
-        if not (short in PATCHES or _children(short, MODULES | NAMES)):
+        if short in ("timing", "simulator"):
+            import_module(f"{__name__}.timing_signatures")  # adds to PATCHES
+        if not (short in PATCHES or _list_children(short, MODULES | NAMES)):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and spec.loader is not None:

@@ -22,7 +22,7 @@ Function = Callable[..., Any]
 Predicate = Callable[[tuple[Any, ...], dict[str, Any]], bool]
 
 PATCHES: dict[str, list[Callable[[ModuleType], None]]] = defaultdict(list)
-"""What to apply to a module after its import."""
+"""The functions to apply to a module after its import, by module name."""
 
 
 def _patch(target: str, make: Function) -> None:
@@ -37,7 +37,7 @@ def _patch(target: str, make: Function) -> None:
     PATCHES[home].append(apply)
 
 
-def _add(target: str, member: object) -> None:
+def _add_member(target: str, member: object) -> None:
     _patch(target, lambda _: member)
 
 
@@ -62,7 +62,7 @@ def _adapts(target: str, keywords: str, when: Predicate | None = None) -> Callab
     return register
 
 
-def _at(position: int, kind: Any = object) -> Predicate:
+def _has_argument_at(position: int, kind: Any = object) -> Predicate:
     """Recognize a released call by the type of a positional argument; ``self`` is at 0."""
     return lambda args, _: len(args) > position and isinstance(args[position], kind)
 
@@ -74,10 +74,20 @@ def _rename_arguments(target: str, **new: str) -> None:
         return current(*args, **(kwargs | renamed))  # dataclasses.replace passes both names
 
 
+def _declare_former_keywords(target: str, keywords: str) -> None:
+    """Record former keywords that a function accepts itself, because it runs in every step."""
+
+    def mark(current: Function) -> Function:
+        vars(current).update(former_keywords=frozenset(keywords.split()))
+        return current
+
+    _patch(target, mark)
+
+
 def _rename_fields(cls: str, **new: str) -> None:
     _rename_arguments(f"{cls}.__init__", **new)
     for old, name in new.items():
-        _add(f"{cls}.{old}", property(attrgetter(name)))
+        _add_member(f"{cls}.{old}", property(attrgetter(name)))
 
 
 def _add_alias(home: str, old: str, new: str) -> None:
@@ -96,36 +106,36 @@ def _add_alias(home: str, old: str, new: str) -> None:
 
 for _home, _names in RENAMED.items():
     for _old, _new in _names.items():
-        _add_alias(_home, _old, _new)
+        _add_alias(_home.replace("engine.step", "engine.handle"), _old, _new)
 
 # ---- training ----
 
-_add("engine.step:Gossip.settle", lambda self, lanes=None: self.finish())
-_add("engine.step:Gossip.flats", lambda self: [bucket.values() for bucket in self.buckets()])
-_add(
-    "engine.step:Gossip.attach",
-    lambda self, model, guard: import_module("hf_decentral.engine.hooks").install(self, model, guard),
+_add_member("engine.handle:Gossip.settle", lambda self, lanes=None: self.finish())
+_add_member("engine.handle:Gossip.flats", lambda self: [bucket.values() for bucket in self.buckets()])
+_add_member(
+    "engine.handle:Gossip.attach",
+    lambda self, model, guard: import_module("hf_decentral.engine.hooks").install_hooks(self, model, guard),
 )
-_add("plugin.plugin:DecentralizedPlugin.owed", lambda self: self.handler.state_dict())
-_add("plugin.plugin:DecentralizedPlugin.owe", lambda self, owed: self.handler.load_state_dict(owed))
-_rename_arguments("transport.memory:Memory.start", lane="bucket")
-_rename_arguments("transport.processes:Processes.start", lane="bucket")
+_add_member("plugin.plugin:DecentralizedPlugin.owed", lambda self: self.handler.state_dict())
+_add_member("plugin.plugin:DecentralizedPlugin.owe", lambda self, owed: self.handler.load_state_dict(owed))
+_declare_former_keywords("transport.memory:Memory.start", "lane")
+_declare_former_keywords("transport.processes:Processes.start", "lane")
 
 
 @_adapts("engine.attach:decentralize", "early")
-def _decentralize(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
+def _adapt_decentralize(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
     if early:
         warnings.warn("early=True has no effect: the update runs in step()", FutureWarning, stacklevel=3)
     return current(*args, **kwargs)
 
 
 @_adapts("errors:DecentralizedError.__init__", "", lambda args, kwargs: len(args) < 3 and not kwargs)
-def _error(init: Function, self: Exception, *text: object) -> None:
+def _adapt_error(init: Function, self: Exception, *text: object) -> None:
     self.args = text
 
 
 @_adapts("errors:PeerLost.__init__", "text", lambda args, kwargs: len(args) + len(kwargs) == 4)
-def _peer_lost(init: Function, self: Any, text: str, workers: tuple[int, ...], round: int) -> None:
+def _adapt_peer_lost(init: Function, self: Any, text: str, workers: tuple[int, ...], round: int) -> None:
     self.args, self.workers, self.round = (text,), workers, round
 
 
@@ -136,7 +146,7 @@ def _takes_sent(land: Function | None) -> bool:
     return land is not None and sum(p.default is p.empty for p in signature(land).parameters.values()) == 4
 
 
-def _with_sent(exchange: Function, land: Function) -> tuple[Function, Function]:
+def _keep_sent_copy(exchange: Function, land: Function) -> tuple[Function, Function]:
     """Keep a copy of what each bucket sent, for ``land(x, arrived, sent, state)``."""
     sent = {}
 
@@ -150,9 +160,9 @@ def _with_sent(exchange: Function, land: Function) -> tuple[Function, Function]:
 @_adapts(
     "averaging.base:Averaging.__init__",
     "orders whole mutual push check_topology check_optimizer",
-    lambda args, kwargs: _at(3, bool)(args, kwargs) or _takes_sent(kwargs.get("land")),
+    lambda args, kwargs: _has_argument_at(3, bool)(args, kwargs) or _takes_sent(kwargs.get("land")),
 )
-def _averaging(
+def _adapt_averaging(
     init: Function, self: Any, exchange: Function, prepare: Any = None, background: bool = False,
     repeats: bool = False, gradient: Any = None, measure: Any = None, land: Any = None, message: Any = None,
     orders: Sequence[str] = ("awc", "atc", "cta"), whole: bool = False, mutual: bool = False,
@@ -170,7 +180,7 @@ def _averaging(
     checks = (whole and base.mean_of_all, mutual and base.mutual, newer.pop("check", None))
     check = base.needs(base.orders(*orders), custom_checks, *filter(None, checks), push=push)
     if _takes_sent(land):
-        exchange, land = _with_sent(exchange, land)
+        exchange, land = _keep_sent_copy(exchange, land)
     init(
         self, exchange, prepare, check=check, background=background, repeats=repeats, gradient=gradient,
         measure=measure, land=land, message=message, informed=informed, single=single, joins=joins,
@@ -178,21 +188,21 @@ def _averaging(
     )  # fmt: skip
 
 
-def _typed(defaults: Sequence[Any], whole: Sequence[bool]) -> tuple[Any, ...]:
-    """Today the type of a default says whether its argument must be an integer."""
+def _cast_defaults(defaults: Sequence[Any], whole: Sequence[bool]) -> tuple[Any, ...]:
+    """Convert defaults to int or float by ``whole``, since today a default's type says which is allowed."""
     kinds = {position: int for position, integer in enumerate(whole) if integer}
     return tuple(kinds.get(k, float)(x) if isinstance(x, int | float) else x for k, x in enumerate(defaults))
 
 
-@_adapts("names:Row.__init__", "make whole", _at(4))
-def _averaging_entry(
+@_adapts("names:Row.__init__", "make whole", _has_argument_at(4))
+def _adapt_averaging_entry(
     init: Function, self: Any, make: Function, summary: str, defaults: Any = (), whole: Any = ()
 ) -> None:
-    init(self, make, summary, _typed(defaults, whole))
+    init(self, make, summary, _cast_defaults(defaults, whole))
 
 
-@_adapts("codecs:Row.__init__", "make whole", _at(2, Callable))
-def _codec_row(
+@_adapts("codecs:Row.__init__", "make whole", _has_argument_at(2, Callable))
+def _adapt_codec_row(
     init: Function,
     self: Any,
     make: Function,
@@ -200,78 +210,44 @@ def _codec_row(
     defaults: Any = (),
     whole: Any = (),
 ) -> None:
-    init(self, lambda *numbers: make(False, *numbers), "", _typed(defaults, whole), gamma)
+    init(self, lambda *numbers: make(False, *numbers), "", _cast_defaults(defaults, whole), gamma)
 
 
-@_adapts("codecs.base:Codec.__init__", "spreads", _at(1))
-def _codec(init: Function, self: Any, spreads: bool = False) -> None:
+@_adapts("codecs.base:Codec.__init__", "spreads", _has_argument_at(1))
+def _adapt_codec(init: Function, self: Any, spreads: bool = False) -> None:
     init(self)
     self.spreads = spreads
 
 
-@_adapts("codecs.blockwise:Blockwise.__init__", "spreads", _at(2, bool))
-def _blockwise(init: Function, self: Any, bits: int, spreads: bool = False) -> None:
+@_adapts("codecs.blockwise:Blockwise.__init__", "spreads", _has_argument_at(2, bool))
+def _adapt_blockwise(init: Function, self: Any, bits: int, spreads: bool = False) -> None:
     init(self, bits)
     self.spreads = spreads
 
 
-@_adapts("codecs.half:Half.__init__", "spreads", _at(2, bool))
-def _half(init: Function, self: Any, dtype: Any, spreads: bool = False) -> None:
+@_adapts("codecs.half:Half.__init__", "spreads", _has_argument_at(2, bool))
+def _adapt_half(init: Function, self: Any, dtype: Any, spreads: bool = False) -> None:
     init(self, dtype)
     self.spreads = spreads
 
 
-_add(
+_add_member(
     "codecs.modulo:Modulo.add_difference_",
     lambda self, out, code, own, weight, row: self.against(own, row).add_(out, code, weight),
 )
 
 
-@_adapts("topology:Entry.__init__", "make", _at(3, bool))
-def _topology_entry(
+@_adapts("topology:Entry.__init__", "make", _has_argument_at(3, bool))
+def _adapt_topology_entry(
     init: Function, self: Any, make: Function, summary: str, exact: bool = False,
     serves: Function = lambda _: True, defaults: Any = (), drawn: bool = False,
 ) -> None:  # fmt: skip
     init(self, make, summary, defaults, exact=exact, serves=serves, drawn=drawn)
 
 
-@_adapts("topology.base:Topology.__init__", "", _at(6, tuple | None))
-def _topology(
+@_adapts("topology.base:Topology.__init__", "", _has_argument_at(6, tuple | None))
+def _adapt_topology(
     init: Function, self: Any, name: str, workers: int, period: int | None, at: Function, phases: Any = (),
     hosts: Any = None, least: float = 0.0, push: bool = False,
 ) -> None:  # fmt: skip
     init(self, name, workers, period, at, phases, hosts=hosts, least=least, push=push)
-
-
-# ---- the runtime model ----
-
-_rename_fields("timing.cluster:Cluster", crowding="contention")
-_rename_fields(
-    "timing.measured:Work",
-    drag_seconds="message_overhead_seconds",
-    crowd_seconds="fanout_overhead_seconds",
-    collective_seconds="collective_overhead_seconds",
-    reduce_seconds="allreduce_overhead_seconds",
-)
-_add("timing.pairs:Pairs.workers", property(lambda self: len(self.steps)))
-
-
-@_adapts("timing.measured:Measured.stretched", "wire")
-def _stretched(current: Function, self: Any, compute: float = 1.0, wire: float = 1.0) -> Any:
-    return current(self, compute, link=wire, inside=wire)
-
-
-@_adapts("timing.pairs:Replicas.__init__", "", lambda args, kwargs: len(args) == 1 and not kwargs)
-def _replicas(init: Function, self: Any) -> None:
-    """It was a protocol: its subclasses bring their own state."""
-
-
-@_adapts("timing.pairs:Pairs.__init__", "split", _at(5, bool))
-def _pairs(
-    init: Function, self: Any, cluster: Any, neighbours: Any, seed: int = 0, message_bytes: float = 0.0,
-    split: bool = False, deaths: Any = None, joins: Any = None,
-) -> None:  # fmt: skip
-    from hf_decentral.timing.members import partners
-
-    init(self, cluster, neighbours, seed, message_bytes, deaths, joins)
-    self._partners = partners(neighbours, split=split)

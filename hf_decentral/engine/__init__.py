@@ -1,10 +1,29 @@
-"""The step of a decentralized optimizer: read step.py first."""
+"""The gossip step (read step.py first), the quantized All-Reduce, and the handlers that run them.
+
+Names are imported on first use, so that a run with All-Reduce does not load gossip.
+"""
 
 from __future__ import annotations
 
-from hf_decentral.engine.attach import decentralize, gossip
-from hf_decentral.engine.consensus import averaged
-from hf_decentral.engine.plan import Order
-from hf_decentral.engine.step import Gossip
+from typing import TYPE_CHECKING
+
+from hf_decentral._later import later
+from hf_decentral.rounds import Order
+
+if TYPE_CHECKING:
+    from hf_decentral.engine.attach import decentralize, gossip
+    from hf_decentral.engine.consensus import averaged
+    from hf_decentral.engine.handle import Gossip
 
 __all__ = ["Gossip", "Order", "averaged", "decentralize", "gossip"]
+
+__getattr__ = later(
+    __name__,
+    {
+        "Gossip": "handle",
+        "averaged": "consensus",
+        "consensus": "",
+        "decentralize": "attach",
+        "gossip": "attach",
+    },
+)

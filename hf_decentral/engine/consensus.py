@@ -1,13 +1,12 @@
-"""The mean over all workers: how far they are from it, and a model that holds it for a while."""
+"""Average models and optimizer state over all workers, and measure the workers' distance from the mean."""
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from itertools import count, zip_longest
-from typing import Any
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -15,39 +14,19 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from hf_decentral.averaging.rules import is_worker_local
-from hf_decentral.engine.bucket import Bucket, to_local
-from hf_decentral.engine.sharing import is_dtensor, reshard, sharing
+from hf_decentral.engine.parameters import find_fsdp_modules, is_dtensor, reshard, to_local
+from hf_decentral.engine.registry import list_handles
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF
 
-_BITS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-_serial = count()
-# The handles of this process, by the order in which they were made, which is the same on every worker.
-_alive: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+if TYPE_CHECKING:
+    from hf_decentral.engine.bucket import Bucket
+
+_INT_BY_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-def register(handle: Any) -> None:
-    """Remember a :class:`~hf_decentral.engine.Gossip` for as long as somebody holds it."""
-    _alive[handle] = next(_serial)
-
-
-def forget(handle: Any) -> None:
-    """Another handle takes its place."""
-    _alive.pop(handle, None)
-
-
-def list_handles() -> list[Any]:
-    """All handles, oldest first."""
-    return sorted(_alive, key=_alive.__getitem__)
-
-
-def number_handles() -> dict[int, Any]:
-    """Return all handles, oldest first, by a number that is the same on every worker."""
-    return {_alive[handle]: handle for handle in list_handles()}
-
-
-def distance(buckets: Iterable[Bucket], transport: Transport) -> float:
-    """``sqrt(mean_i ||x_i - mean||^2)`` over the workers. Collective."""
+def compute_distance(buckets: Iterable[Bucket], transport: Transport) -> float:
+    """Return the consensus distance ``sqrt(mean_i ||x_i - mean||^2)``. Collective."""
     total, device = 0.0, None
     for bucket in buckets:
         own = bucket.values()
@@ -62,64 +41,65 @@ def distance(buckets: Iterable[Bucket], transport: Transport) -> float:
     return float(transport.average_(squared)[0].sqrt())
 
 
-def rows_of(tensor: Tensor, transport: Transport) -> Tensor:
-    """A tensor that is in no bucket, with the axis of the workers of this process: ``[W, *shape]``."""
+def with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:
+    """Return a tensor's local shard with a leading axis of this process's workers, ``[W, *shape]``."""
     tensor = to_local(tensor)
     return tensor.detach() if len(transport.local) > 1 else tensor.detach().unsqueeze(0)
 
 
-def average_over_shards(numbers: Tensor, transport: Transport) -> Tensor:
-    """The mean of a few numbers over the processes of this worker, the same bits on each. Collective."""
+def average_over_shards(values: Tensor, transport: Transport) -> Tensor:
+    """Return a small tensor's mean over this worker's processes, bitwise equal on all. Collective."""
     if len(transport.shard_group) < 2:
-        return numbers
-    return torch.stack(transport.gather_shards(numbers.detach().cpu())).mean(0).to(numbers)
+        return values
+    return torch.stack(transport.gather_shards(values.detach().cpu())).mean(0).to(values)
 
 
 def average_(tensor: Tensor, transport: Transport) -> None:
-    """Put the mean over the workers in the place of a tensor that is in no bucket. Collective.
+    """Replace a tensor outside the buckets by its mean over the workers. Collective.
 
-    What is not cut among the processes of a worker, such as BatchNorm's statistics of their batches, is
-    averaged over them too.
+    A tensor that is not sharded, such as BatchNorm's statistics, is also averaged over a worker's processes.
     """
-    rows = rows_of(tensor, transport)
+    rows = with_worker_axis(tensor, transport)
     mean = transport.average_(rows.clone(memory_format=torch.contiguous_format))
     rows.copy_(mean if is_dtensor(tensor) else average_over_shards(mean, transport))
 
 
 def average_diverged(model: nn.Module, transport: Transport) -> None:
-    """Put the mean over the workers into all of a model that no optimizer exchanges. Collective."""
+    """Average the tensors of a model that differ between workers but are not exchanged. Collective."""
     for tensor in find_diverged(model, transport):
         average_(tensor, transport)
 
 
-_SQUARES = ("exp_avg_sq", "max_exp_avg_sq")
+_SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
 
 
 def average_moments(optimizer: Optimizer, transport: Transport) -> None:
-    """Give every worker the moments that fit the mean gradient of all. Collective.
+    """Give every worker the optimizer moments that suit the mean gradient of all workers. Collective.
 
-    They are the mean over the workers. Adam's second moment is divided by the number of workers too: in small
-    batches it is noise for the most part, of which a mean gradient has so much less.
+    Moments are averaged. Adam's second moment is also divided by the number of workers: with small batches it
+    is mostly noise, and the variance of a mean gradient is smaller by that factor.
 
-    Workers that skipped updates count other steps, or have no state yet. So whatever is not a moment is taken
-    from the worker that updated the parameter most often, and the groups' numbers from worker 0.
+    Workers that skipped updates have other step counts, or no state yet. So all other state is taken from the
+    worker that updated the parameter most often, and the groups' hyperparameters from worker 0.
     """
     params = [p for group in optimizer.param_groups for p in group["params"]]
-    outlines = transport.gather([tree_map_only(Tensor, _outline, optimizer.state.get(p, {})) for p in params])
-    for p, *states in zip(params, *outlines, strict=True):
-        latest = max(states, key=lambda state: (len(state), _steps(state)))
-        for name, outline in latest.items():
+    specs = transport.gather(
+        [tree_map_only(Tensor, _describe_tensor, optimizer.state.get(p, {})) for p in params]
+    )
+    for p, *states in zip(params, *specs, strict=True):
+        latest = max(states, key=lambda state: (len(state), _get_step_count(state)))
+        for name, spec in latest.items():
             own = optimizer.state[p].get(name)
-            optimizer.state[p][name] = moment = _united(outline, own, p.device, transport)
-            if name in _SQUARES and torch.is_tensor(moment) and moment.is_floating_point():
+            optimizer.state[p][name] = moment = _average_entry(spec, own, p.device, transport)
+            if name in _SECOND_MOMENTS and torch.is_tensor(moment) and moment.is_floating_point():
                 moment.div_(transport.workers)
     for group in optimizer.param_groups:
         group.update(transport.gather({k: v for k, v in group.items() if isinstance(v, int | float)})[0])
 
 
 @dataclass(frozen=True)
-class _Outline:
-    """A tensor of an optimizer's state; only a scalar has its ``value``."""
+class _TensorSpec:
+    """The shape, dtype and device of a tensor in an optimizer's state; ``value`` is set for a scalar."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -127,90 +107,92 @@ class _Outline:
     value: Any
 
 
-def _outline(tensor: Tensor) -> _Outline:
-    return _Outline(tuple(tensor.shape), tensor.dtype, tensor.is_cpu, None if tensor.dim() else tensor.item())
+def _describe_tensor(tensor: Tensor) -> _TensorSpec:
+    return _TensorSpec(
+        tuple(tensor.shape), tensor.dtype, tensor.is_cpu, None if tensor.dim() else tensor.item()
+    )
 
 
-def _steps(state: dict[str, Any]) -> Any:
+def _get_step_count(state: dict[str, Any]) -> Any:
     step = state.get("step")
     return getattr(step, "value", step) or 0
 
 
-def _united(outline: Any, own: Any, device: torch.device, transport: Transport) -> Any:
+def _average_entry(spec: Any, own: Any, device: torch.device, transport: Transport) -> Any:
     """Return an entry of the state that is equal on all workers; ``own`` is None if this one lacks it."""
-    if isinstance(outline, list | tuple):  # preconditioners
-        return type(outline)(_united(a, b, device, transport) for a, b in zip_longest(outline, own or ()))
-    if isinstance(outline, dict):
-        return {key: _united(item, (own or {}).get(key), device, transport) for key, item in outline.items()}
-    if not isinstance(outline, _Outline):
-        return outline
+    if isinstance(spec, list | tuple):  # preconditioners
+        return type(spec)(_average_entry(a, b, device, transport) for a, b in zip_longest(spec, own or ()))
+    if isinstance(spec, dict):
+        return {
+            key: _average_entry(item, (own or {}).get(key), device, transport) for key, item in spec.items()
+        }
+    if not isinstance(spec, _TensorSpec):
+        return spec
     if own is None:
-        own = torch.zeros(outline.shape, dtype=outline.dtype, device="cpu" if outline.on_cpu else device)
-    if outline.value is not None:
-        own.fill_(outline.value)
+        own = torch.zeros(spec.shape, dtype=spec.dtype, device="cpu" if spec.on_cpu else device)
+    if spec.value is not None:
+        own.fill_(spec.value)
     elif own.is_floating_point() or own.is_complex():
         average_(own, transport)
     else:  # quantized moments have no mean
-        transport.broadcast_(rows_of(own, transport))
+        transport.broadcast_(with_worker_axis(own, transport))
     return own
 
 
 def find_diverged(model: nn.Module, transport: Transport, whole: bool = False) -> list[Tensor]:
-    """What differs between the workers of a model that no optimizer exchanges: BatchNorm's statistics, a
-    teacher that follows its student, a layer that was merged with an adapter. Collective.
+    """Return a model's tensors that differ between workers, though no optimizer exchanges them. Collective.
+
+    Examples are BatchNorm's statistics, an EMA teacher, and a layer that was merged with an adapter.
 
     Args:
-        model: the same one on all workers.
-        transport: how to reach the others.
-        whole: look at what optimizers exchange, too.
+        model: the same model on all workers.
+        whole: also check the parameters that optimizers exchange.
     """
     if len(transport.local) > 1:
         return []
     for handle in list_handles():
         handle.apply_rules()
     exchanged = set() if whole else {id(p) for handle in list_handles() for p in handle.exchanged}
-    # A module may have put new ones there.
+    # List them again: a module may have replaced its buffers.
     present = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
     tensors = [t for t in present if id(t) not in exchanged and (t.is_floating_point() or t.is_complex())]
-    everybodys = transport.gather(
-        transport.gather_shards(compute_checksums(tensors))
-    )  # of each worker, process and tensor
+    checksums = transport.gather(transport.gather_shards(compute_checksums(tensors)))  # [worker][process][k]
 
     def differs(tensor: Tensor, k: int) -> bool:
-        sums = [tuple(process[k] for process in worker) for worker in everybodys]
+        sums = [tuple(process[k] for process in worker) for worker in checksums]
         return len(set(sums if is_dtensor(tensor) else sum(sums, ()))) > 1
 
     return [tensor for k, tensor in enumerate(tensors) if differs(tensor, k)]
 
 
 def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
-    """The sum of the bits of each tensor: equal where the tensors are."""
+    """Return the sum of each tensor's bit patterns; equal tensors have equal sums."""
     own = [to_local(t).detach() for t in tensors]
     real = [torch.view_as_real(t) if t.is_complex() else t for t in own]
-    sums = [t.view(_BITS[t.itemsize]).sum() for t in real]
+    sums = [t.view(_INT_BY_SIZE[t.itemsize]).sum() for t in real]
     return torch.stack([s.to(sums[0].device) for s in sums]).tolist() if sums else []  # one wait for all
 
 
 @torch.no_grad()
-def _put(tensor: Tensor, values: Tensor) -> None:
+def _copy_into(tensor: Tensor, values: Tensor) -> None:
     tensor.copy_(values)
 
 
 @contextmanager
 def averaged(model: nn.Module) -> Iterator[nn.Module]:
-    """A context in which a model holds the consensus: the mean of all workers. Collective.
+    """Return a context in which a model holds the mean of all workers. Collective.
 
-    All floating-point parameters and buffers that differ between workers are averaged, also those that nobody
-    trains, such as a copy that follows the model. At the end every worker has its own back, bit for bit; what
-    is written inside is lost.
+    All floating-point parameters and buffers that differ between workers are averaged, including untrained
+    ones such as an EMA copy. On exit each worker gets its own values back, bit for bit; anything written
+    inside the context is lost.
     """
-    shared = sharing(model)
-    reshard(shared)
+    fsdp_modules = find_fsdp_modules(model)
+    reshard(fsdp_modules)
     params = {id(p) for p in model.parameters()}
     handles = list_handles()
     owners = [handle for handle in handles if handle.owns(params)]
     with ExitStack() as stack:
-        stack.callback(reshard, shared)
+        stack.callback(reshard, fsdp_modules)
         for owner in owners:
             stack.enter_context(owner.suspend())
             for bucket in owner.buckets():
@@ -218,6 +200,6 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
                 stack.callback(bucket.put, own)
                 bucket.put(owner.transport.average_(own.clone()))
         for tensor in find_diverged(model, handles[0].transport) if handles else ():
-            stack.callback(_put, tensor, tensor.detach().clone())
+            stack.callback(_copy_into, tensor, tensor.detach().clone())
             average_(tensor, handles[0].transport)
         yield model

@@ -12,19 +12,19 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from hf_decentral.averaging import rules
-from hf_decentral.engine import consensus
+from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import decentralize
-from hf_decentral.engine.gradients import get_params
+from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
-from hf_decentral.engine.handshake import agree, make_equal
-from hf_decentral.engine.step import Gossip
+from hf_decentral.engine.handshake import check_agreement, make_equal
+from hf_decentral.engine.parameters import find_trained_models
 
 # These may be prepared again; an optimizer that the script has decentralized itself is refused.
 _decentralized: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 
 class GossipHandler(SyncHandler):
-    """Gossip between workers.
+    """Synchronizes workers by decentralizing each optimizer that is prepared.
 
     Args:
         options: returns the arguments of ``decentralize()`` beyond ``config``, such as the topology.
@@ -57,17 +57,19 @@ class GossipHandler(SyncHandler):
         super().prepare_model(model)
         if self.config.workers == 1 or self.exchanges(model):
             return
-        rules.apply_rules(
-            model, (), rules.parse_rules(self.config.averaging)[1]
-        )  # its optimizer may come later
+        # The model's optimizer may be prepared later.
+        rules.apply_rules(model, (), rules.parse_rules(self.config.averaging)[1])
+        registry.notify_rules_changed()
         named = {**dict(model.named_parameters()), **dict(model.named_buffers())}
         tensors = {name: tensor for name, tensor in named.items() if not rules.is_worker_local(tensor)}
         shapes = [(f"the shape of {name!r}", f"{list(t.shape)} of {t.dtype}") for name, t in tensors.items()]
-        agree(self.transport, (("the number of parameters and buffers", str(len(tensors))), *shapes))
+        check_agreement(
+            self.transport, (("the number of parameters and buffers", str(len(tensors))), *shapes)
+        )
         make_equal(self.transport, list(tensors.values()))
 
     def close(self) -> None:
-        """Also finish the exchanges, and make the optimizers ordinary ones."""
+        """Finish the exchanges, make the optimizers ordinary ones, and free the process groups."""
         self._keep_totals()
         for handle in self.handles:
             handle.remove()
@@ -87,16 +89,10 @@ class GossipHandler(SyncHandler):
         return self.config.workers == 1
 
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
-        """See :func:`hf_decentral.engine.averaged`."""
+        """Return a context in which the model holds the mean of all workers. Collective."""
         return consensus.averaged(model) if self.config.workers > 1 else nullcontext(model)
 
     @property
     def handles(self) -> list[Gossip]:
         """The gossip handles of the optimizers, oldest first."""
-        return [handle for handle in consensus.list_handles() if handle.optimizer in self.optimizers]
-
-
-def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> list[nn.Module]:
-    """Return the models that have parameters of this optimizer."""
-    own = {id(p) for p in get_params(optimizer)}
-    return [model for model in models if any(id(p) in own for p in model.parameters())]
+        return [handle for handle in registry.list_handles() if handle.optimizer in self.optimizers]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -22,26 +22,25 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import replicas
-from hf_decentral.engine.all_reduce import QuantizedAllReduce, comm_hook, future_of
-from hf_decentral.engine.bucket import to_local
-from hf_decentral.engine.ddp_forward import name_lost_peers
-from hf_decentral.engine.ddp_wait import time_final_wait
-from hf_decentral.engine.gossip_handler import find_trained_models
-from hf_decentral.engine.gradients import get_trainable
+from hf_decentral.engine.all_reduce import QuantizedAllReduce, comm_hook, make_future
+from hf_decentral.engine.ddp import time_final_wait, wrap_pre_forward
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.handshake import make_equal
-from hf_decentral.engine.leftovers import destroy_unused, with_groups
-from hf_decentral.engine.step import Gossip
+from hf_decentral.engine.parameters import find_trained_models, get_trainable, to_local
 from hf_decentral.engine.tally import Counters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_hosts
+from hf_decentral.transport.groups import destroy_unused_groups, track_groups
+
+if TYPE_CHECKING:
+    from hf_decentral.engine.handle import Gossip
 
 logger = logging.getLogger(__name__)
 Hook = Callable[[Any], torch.futures.Future[Tensor]]
 
 
 class AllReduceHandler(SyncHandler):
-    """The mean of the gradients, under DistributedDataParallel or FSDP2.
+    """Synchronizes workers by averaging their gradients, under DistributedDataParallel or FSDP2.
 
     Attributes:
         on_forward: called before DDP's forward pass communicates.
@@ -66,7 +65,8 @@ class AllReduceHandler(SyncHandler):
         return self.config.averaging == "plain" and not self.replicas_differ
 
     def hosts(self) -> Hosts:
-        """Also open the transport, so that small messages have a deadline and stay off the GPU."""
+        """Return each worker's host. Opens the transport, so small messages have a deadline and use no
+        GPU."""
         found = find_hosts(self.transport) if self.config.workers > 1 else None
         return self.config.hosts or found
 
@@ -76,13 +76,15 @@ class AllReduceHandler(SyncHandler):
         builtin = bf16_compress_hook if self.config.averaging == "bf16" else allreduce_hook
         hook: Hook = partial(builtin, default_group)
         if self._quantizes():
-            coded = self._open(model)
-            coded.follow(model)
-            hook = coded.reduce
-        reduced = partial(_call_if_alive, weakref.WeakMethod(self._note_reduction), weakref.ref(model))
-        model.register_comm_hook(_HookState(hook, self._gate(model), reduced), comm_hook)
+            reducer = self._open_reducer(model)
+            reducer.follow(model)
+            hook = reducer.reduce
+        reduced = partial(
+            _call_if_alive, weakref.WeakMethod(self._schedule_replica_check), weakref.ref(model)
+        )
+        model.register_comm_hook(_HookState(hook, self._make_reduce_condition(model), reduced), comm_hook)
 
-    def _note_reduction(self, model: DistributedDataParallel) -> None:
+    def _schedule_replica_check(self, model: DistributedDataParallel) -> None:
         """Check the replicas after this backward pass, if that is due."""
         # Under join_uneven_inputs, workers that have run out of data fall behind on purpose.
         if not model._join_config.enable and self._is_check_due(model):
@@ -91,7 +93,8 @@ class AllReduceHandler(SyncHandler):
             engine.queue_callback(lambda: engine.queue_callback(partial(self._repair_replicas, model)))
 
     def _is_check_due(self, model: nn.Module) -> bool:
-        """Count reductions, not optimizer steps: a worker that skipped a step must check with the others."""
+        """Count a reduction, and return whether to compare the replicas after it."""
+        # Not optimizer steps: a worker that skipped a step must still check with the others.
         count = self._reductions[model] = self._reductions.get(model, 0) + 1
         requested = model in self._unchecked
         self._unchecked.discard(model)
@@ -99,7 +102,7 @@ class AllReduceHandler(SyncHandler):
 
     def request_replica_check(self) -> None:
         """Compare and repair the replicas after their next reduction. All workers must ask alike."""
-        self._unchecked.update(map(_uncompiled, self.models))
+        self._unchecked.update(map(_unwrap_compiled, self.models))
 
     def _repair_replicas(self, model: nn.Module) -> None:
         """Give all workers the first one's values of the reduced parameters, if they differ. Collective."""
@@ -116,15 +119,15 @@ class AllReduceHandler(SyncHandler):
 
     @contextmanager
     def backward(self, syncs: bool) -> Iterator[None]:
-        """Also check sharded replicas, whose reductions no hook of DDP counts."""
+        """Return the context of a backward pass; it also checks FSDP2's replicas, which have no hook."""
         with super().backward(syncs):
             yield
             if syncs and self.config.mesh is not None:
-                for model in map(_uncompiled, self.models):
+                for model in map(_unwrap_compiled, self.models):
                     if model in self._coded and self._is_check_due(model):
                         self._repair_replicas(model)
 
-    def _gate(self, model: DistributedDataParallel) -> Callable[[], bool]:
+    def _make_reduce_condition(self, model: DistributedDataParallel) -> Callable[[], bool]:
         return lambda: True
 
     def takes_over_fsdp(self, reduce_dtype: torch.dtype | None) -> bool:
@@ -134,26 +137,28 @@ class AllReduceHandler(SyncHandler):
 
     def prepare_fsdp(self, model: nn.Module) -> None:
         """Quantize the gradients between workers."""
-        if _uncompiled(model) not in self._coded:
-            self._open(model).attach(model)
+        if _unwrap_compiled(model) not in self._coded:
+            self._open_reducer(model).attach(model)
         self.models.append(model)
 
     def _quantizes(self) -> bool:
         hosts = self.hosts()
         return self.config.averaging in QUANTIZED and should_quantize(hosts)
 
-    def _open(self, model: nn.Module) -> QuantizedAllReduce:
-        destroy_unused(self.gather)
+    def _open_reducer(self, model: nn.Module) -> QuantizedAllReduce:
+        destroy_unused_groups(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
-        coded = with_groups(partial(QuantizedAllReduce, config.averaging, self.hosts(), timeout, config.mesh))
-        self._coded[_uncompiled(model)] = coded
-        return coded
+        reducer = track_groups(
+            partial(QuantizedAllReduce, config.averaging, self.hosts(), timeout, config.mesh)
+        )
+        self._coded[_unwrap_compiled(model)] = reducer
+        return reducer
 
     def prepare_model(self, model: nn.Module) -> None:
-        """Also raise PeerLost from DDP's forward pass."""
+        """Add a model, and make its DDP forward pass raise :class:`PeerLost` for a lost worker."""
         super().prepare_model(model)
-        name_lost_peers(model, self._before_forward)
-        self._has_ddp |= isinstance(_uncompiled(model), DistributedDataParallel)
+        wrap_pre_forward(model, self._before_forward)
+        self._has_ddp |= isinstance(_unwrap_compiled(model), DistributedDataParallel)
 
     @contextmanager
     def _before_forward(self) -> Iterator[None]:
@@ -168,14 +173,14 @@ class AllReduceHandler(SyncHandler):
             self._times_ddp |= time_final_wait(loss, self.stopwatch)
 
     def read_counters(self) -> Counters:
-        """Add the gradients; unless they are quantized, as a ring All-Reduce sends them."""
+        """Return the counters including gradients; unquantized ones count as a ring All-Reduce."""
         sent, waited, share, averaged = super().read_counters()
-        coded = self.reducers
-        sent += share * self._gradient_bytes + sum(own.bytes_to(self.tally.remote or ()) for own in coded)
-        return Counters(sent, waited if coded or self._times_ddp else None, share, averaged)
+        reducers = self.reducers
+        sent += share * self._gradient_bytes + sum(own.bytes_to(self.tally.remote or ()) for own in reducers)
+        return Counters(sent, waited if reducers or self._times_ddp else None, share, averaged)
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
-        """Count the gradients of its steps."""
+        """Add an optimizer, and count the gradient bytes of its steps."""
         super().prepare_optimizer(optimizer, models)
         self._counters.append(optimizer.register_step_post_hook(self._count))
 
@@ -205,24 +210,24 @@ class AllReduceHandler(SyncHandler):
             )
 
     def reset(self) -> None:
-        """Also stop counting."""
+        """Drop the models and optimizers, and stop counting their bytes."""
         while self._counters:
             self._counters.pop().remove()
         super().reset()
 
     def close(self) -> None:
-        """Also free the residuals."""
+        """End the training of the current models, and free their residuals and process groups."""
         self._keep_totals()
-        for coded in self.reducers:
-            coded.close()
+        for reducer in self.reducers:
+            reducer.close()
         for model in self.models:
-            self._coded.pop(_uncompiled(model), None)
+            self._coded.pop(_unwrap_compiled(model), None)
         super().close()
 
     @property
     def reducers(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce of each model that has one."""
-        return [self._coded[model] for model in map(_uncompiled, self.models) if model in self._coded]
+        return [self._coded[model] for model in map(_unwrap_compiled, self.models) if model in self._coded]
 
     @property
     def sent_bytes(self) -> float:
@@ -235,30 +240,38 @@ class AllReduceHandler(SyncHandler):
 
     def state_dict(self) -> list[dict[str, Tensor]]:
         """Return the quantization residuals."""
-        return [coded.state_dict() for coded in self.reducers]
+        return [reducer.state_dict() for reducer in self.reducers]
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
         """Restore the residuals; a checkpoint without any clears them."""
         residuals = iter(state)
-        for coded in self.reducers:
-            coded.load_state_dict(next(residuals, {}))
+        for reducer in self.reducers:
+            reducer.load_state_dict(next(residuals, {}))
 
 
 class _HookState:
-    """DDP holds this from C++, hidden from the garbage collector: it must not refer to the model."""
+    """The state of DDP's hook. DDP holds it in C++, unseen by the garbage collector, so it must not refer
+    to the model."""
 
-    def __init__(self, hook: Hook, gate: Callable[[], bool], on_reduction: Callable[[], None]) -> None:
-        self._hook, self._gate, self._on_reduction, self._reduces = hook, gate, on_reduction, False
+    def __init__(
+        self, hook: Hook, should_reduce: Callable[[], bool], on_reduction: Callable[[], None]
+    ) -> None:
+        self._hook, self._should_reduce, self._on_reduction, self._reduces = (
+            hook,
+            should_reduce,
+            on_reduction,
+            False,
+        )
 
     @_disable_dynamo
     def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:
         if bucket.index() == 0:
-            self._reduces = self._gate()
+            self._reduces = self._should_reduce()
             if self._reduces:
                 self._on_reduction()
         if self._reduces:
             return self._hook(bucket)
-        future = future_of(bucket.buffer())
+        future = make_future(bucket.buffer())
         future.set_result(bucket.buffer())
         return future
 
@@ -271,7 +284,7 @@ def _call_if_alive(method: Callable[[], Any], model: Callable[[], Any]) -> None:
         alive(model())
 
 
-def _uncompiled(model: nn.Module) -> nn.Module:
+def _unwrap_compiled(model: nn.Module) -> nn.Module:
     return getattr(model, "_orig_mod", model)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -19,28 +18,29 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ignored
-from hf_decentral.engine import consensus, replicas
-from hf_decentral.engine.all_reduce import QuantizedAllReduce
-from hf_decentral.engine.attach import gather_processes, open_transport
-from hf_decentral.engine.gradients import get_trainable
-from hf_decentral.engine.step import Gossip
+from hf_decentral.engine import consensus, registry, replicas
+from hf_decentral.engine.handshake import check_same  # noqa: F401  # moved
+from hf_decentral.engine.parameters import get_trainable
 from hf_decentral.engine.tally import Counters, Tally
-from hf_decentral.errors import LaunchError, workers_disagree
+from hf_decentral.errors import LaunchError
 from hf_decentral.files import manual_page
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import Processes, find_hosts, messages
-from hf_decentral.transport.link_test import ring_share
 from hf_decentral.transport.lost import Notes, describe_cause, is_connection_error
+from hf_decentral.transport.processes import gather_processes, open_transport, ring_share
 from hf_decentral.transport.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
+    from hf_decentral.engine.all_reduce import QuantizedAllReduce
+    from hf_decentral.engine.handle import Gossip
+
 
 @dataclass(frozen=True)
 class SyncConfig:
-    """What every handler needs; the fields after ``workers`` are those of ``decentralize()``."""
+    """The settings of a handler; the fields after ``workers`` are arguments of ``decentralize()``."""
 
     workers: int
     averaging: str = "plain"
@@ -50,8 +50,8 @@ class SyncConfig:
     mesh: DeviceMesh | None = None
 
 
-class _Total:
-    """The sum of one counter over senders that are dropped, and perhaps prepared again."""
+class _RunningTotal:
+    """The sum of one counter over senders, which keeps counting after they are dropped or prepared again."""
 
     def __init__(self, counter: str) -> None:
         self._counter, self._kept = counter, 0.0
@@ -66,17 +66,17 @@ class _Total:
 
 
 class SyncHandler:
-    """One way to synchronize workers. The defaults suit replicas that are always equal.
+    """Base class of the ways to synchronize workers. The defaults suit replicas that are always equal.
 
     Attributes:
         replicas_differ: each worker has its own weights, loss and optimizer state.
         reduces_gradients: models are wrapped in DistributedDataParallel.
         models: those being trained, as prepared.
         optimizers: those being stepped.
-        tally: what the report at the end of a run is made of.
+        tally: collects the figures for the report at the end of a run.
         measures_distance: the consensus distance of all workers can be computed.
         save_on_signal: saves the last complete step, for a handler that may wait long for other hosts.
-        stopwatch: for waits in torch's and the Trainer's own collectives, which only the report shows.
+        stopwatch: times the waits in torch's and the Trainer's own collectives, which only the report shows.
     """
 
     replicas_differ = False
@@ -91,7 +91,7 @@ class SyncHandler:
         self.save_on_signal: Callable[[], object] | None = None
         self._step_hooks: list[RemovableHandle] = []
         self._transport: Processes | None = None
-        self._sent, self._waited = _Total("sent_bytes"), _Total("waited_seconds")
+        self._sent, self._waited = _RunningTotal("sent_bytes"), _RunningTotal("waited_seconds")
 
     @property
     def is_stock(self) -> bool:
@@ -106,14 +106,14 @@ class SyncHandler:
     # ---- setup and teardown: all collective ----
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
-        """Take over the gradients of a model that was just wrapped."""
+        """Set up gradient communication for a model that was just wrapped in DDP."""
 
     def takes_over_fsdp(self, reduce_dtype: torch.dtype | None) -> bool:
         """Return whether FSDP2 must leave the traffic between workers to :meth:`prepare_fsdp`."""
         return True
 
     def prepare_fsdp(self, model: nn.Module) -> None:
-        """Take over a model that is sharded inside each worker."""
+        """Set up communication between workers for a model that FSDP2 has sharded."""
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Add an optimizer that is not in ``optimizers``; ``models`` are all prepared ones."""
@@ -123,6 +123,7 @@ class SyncHandler:
     def prepare_model(self, model: nn.Module) -> None:
         """Add a model that is not in ``models``, after the optimizers that were prepared with it."""
         mark_ignored(model)
+        registry.notify_rules_changed()
         self.models.append(model)
 
     def reset(self) -> None:
@@ -153,7 +154,7 @@ class SyncHandler:
         return range(start, total)
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
-        """Run before the loss is scaled."""
+        """Inspect the loss before it is scaled and backward runs; by default do nothing."""
 
     def backward(self, syncs: bool) -> AbstractContextManager[None]:
         """Return the context of a backward pass; ``syncs`` is False while gradients only accumulate."""
@@ -225,7 +226,7 @@ class SyncHandler:
         return self.handles
 
     def _keep_totals(self) -> None:
-        """Run before senders are dropped, so that the totals do not restart."""
+        """Save the senders' counters before they are dropped, so that the totals do not restart."""
         self._sent.keep(self._senders())
         self._waited.keep(self._senders())
 
@@ -271,7 +272,7 @@ class SyncHandler:
 
     def gather(self, value: Any) -> list[Any]:
         """Return the value of every process, or raise :class:`PeerLost`. Collective."""
-        if (transport := self._open_transport()) is not None:
+        if (transport := self._find_open_transport()) is not None:
             return gather_processes(transport, value)
         with self.translate_errors():
             return gather_world(value) if self.config.workers > 1 else [value]
@@ -284,12 +285,12 @@ class SyncHandler:
         except RuntimeError as error:
             if self.config.workers == 1 or not is_connection_error(error) or not dist.is_initialized():
                 raise
-            if (transport := self._open_transport()) is not None:
+            if (transport := self._find_open_transport()) is not None:
                 raise transport.explain(error) from error
             others = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
             raise Notes(dist.get_rank(), "before").explain(others, -1, describe_cause(error)) from error
 
-    def _open_transport(self) -> Processes | None:
+    def _find_open_transport(self) -> Processes | None:
         # An optimizer's comes first: it knows in which round the others wait.
         transports = (handle.transport for handle in self.handles)
         return next((own for own in transports if isinstance(own, Processes)), self._transport)
@@ -300,15 +301,8 @@ def gather_world(value: Any) -> list[Any]:
     return messages.gather(value)
 
 
-def check_same(subject: str, values: Sequence[str]) -> None:
-    """Raise a :class:`MismatchError` unless all workers have the same value."""
-    majority = Counter(values).most_common(1)[0][0]
-    if others := {worker: value for worker, value in enumerate(values) if value != majority}:
-        raise workers_disagree(subject, majority, others)
-
-
 def describe_workers(workers: int, processes: int) -> str:
-    """How many workers there are, in words, and of how many processes."""
+    """Return a phrase such as "4 workers of 2 processes"."""
     shared = f" of {processes // workers} processes" if processes > workers else ""
     return f"{workers} worker{'s' * (workers != 1)}{shared}"
 

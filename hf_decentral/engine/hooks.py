@@ -1,4 +1,4 @@
-"""Where torch calls the four words: the hooks of an optimizer, and of the model that it trains."""
+"""Run the gossip step from torch's optimizer and module hooks."""
 
 from __future__ import annotations
 
@@ -8,24 +8,26 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from hf_decentral.engine.gradients import all_finite, drop, gradients_of, unscale
-from hf_decentral.engine.step import Gossip
+from hf_decentral.engine.parameters import all_finite, drop_gradients, get_gradients, unscale_gradients
 from hf_decentral.errors import ParameterError
 from hf_decentral.rounds import Order
+
+if TYPE_CHECKING:
+    from hf_decentral.engine.handle import Gossip
 
 logger = logging.getLogger(__name__)
 
 STATE_KEY = "hf_decentral"
-"""The key under which ``state_dict()`` of a decentralized optimizer holds where its rounds stand."""
+"""The key under which ``state_dict()`` of a decentralized optimizer holds its gossip state."""
 
-_SCALING = "_step_supports_amp_scaling"  # the attribute of an optimizer at which GradScaler looks
+_SCALING = "_step_supports_amp_scaling"  # GradScaler reads this attribute of an optimizer
 _DISABLING = ("torch._compile", "torch._dynamo.eval_frame")  # the modules of _disable_dynamo's frames
 
 
@@ -46,14 +48,14 @@ class ModelHook:
 
 
 class Hooks:
-    """Takes part in every step of an optimizer; with ``"cta"``, in each forward pass too.
+    """The hooks around each step of an optimizer and, with ``"cta"``, before each forward pass.
 
     torch.compile must not trace the hooks: they wait for other processes, and change with every step.
 
     Args:
-        gossip: whose words are called.
-        model: the model, where it is known.
-        guard: drop a local update whose gradient is not finite; None: on the CPU only, where looking is cheap
+        gossip: the handle that the hooks call.
+        model: the model, if it was given.
+        guard: drop a local update whose gradient is not finite; None: on the CPU only, where that is cheap
             (on an accelerator it makes the host wait for the gradients).
     """
 
@@ -62,19 +64,23 @@ class Hooks:
         self._guard = guard
         self._outermost: FrameType | None = None
         optimizer = self._optimizer = gossip.optimizer
-        # Before all other hooks: also those that were there first shall see what backward() gave.
+        # Move it to the front, so that hooks registered earlier see unscaled gradients too.
         first = optimizer.register_step_pre_hook(self._unscale)
         optimizer._optimizer_step_pre_hooks.move_to_end(first.id, last=False)  # type: ignore[attr-defined]
         self._handles: list[Any] = [
             first,
-            optimizer.register_step_pre_hook(self._before),
-            optimizer.register_step_post_hook(self._after),
+            optimizer.register_step_pre_hook(self._before_step),
+            optimizer.register_step_post_hook(self._after_step),
             optimizer.register_state_dict_post_hook(lambda _, own: {**own, STATE_KEY: gossip.state_dict()}),
-            optimizer.register_load_state_dict_pre_hook(self._load),
+            optimizer.register_load_state_dict_pre_hook(self._load_state),
         ]
         if model is not None:
-            reload = model.register_load_state_dict_post_hook(ModelHook(lambda *_: gossip.reloaded()))  # type: ignore[no-untyped-call]
-            loading = model.register_load_state_dict_pre_hook(ModelHook(lambda *_: gossip.loading()))  # type: ignore[no-untyped-call]
+            reload = model.register_load_state_dict_post_hook(
+                ModelHook(lambda *_: gossip.after_weights_load())
+            )  # type: ignore[no-untyped-call]
+            loading = model.register_load_state_dict_pre_hook(
+                ModelHook(lambda *_: gossip.before_weights_load())
+            )  # type: ignore[no-untyped-call]
             self._handles += [reload, loading]
             if gossip.plan.order is Order.CTA:
                 # Before the hook with which FSDP2 gathers the parameters.
@@ -87,7 +93,7 @@ class Hooks:
         setattr(optimizer, _SCALING, True)
 
     def remove(self) -> None:
-        """Leave the optimizer and the model as they were."""
+        """Remove all hooks from the optimizer and the model."""
         for handle in self._handles:
             handle.remove()
         if self._scaled is None:
@@ -99,86 +105,86 @@ class Hooks:
     def _unscale(self, optimizer: Optimizer, *_: Any) -> None:
         if (found_inf := getattr(optimizer, "found_inf", None)) is not None:
             self._gossip.overflowed = bool(found_inf)
-        unscale(optimizer)
+        unscale_gradients(optimizer)
 
-    def _load(self, _: Optimizer, state: dict[str, Any]) -> None:
+    def _load_state(self, _: Optimizer, state: dict[str, Any]) -> None:
         if STATE_KEY not in state:
             logger.warning(
                 "the optimizer's state has no %r, which get_state_dict() of torch.distributed.checkpoint "
-                "leaves out: the rounds begin anew. To go on exactly, save gossip(optimizer).state() of each "
-                "process with torch.save, and give it to gossip(optimizer).load() after this.",
+                "leaves out: the rounds restart. To resume exactly, save gossip(optimizer).state_dict() of "
+                "each process with torch.save, and then pass it to gossip(optimizer).load_state_dict().",
                 STATE_KEY,
             )
         self._gossip.load_state_dict(state.get(STATE_KEY, {}))
 
     @_disable_dynamo
-    def _before(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         caller = find_step_frame()
-        if self._outermost is not None and _runs_inside(caller, self._outermost):
+        if self._outermost is not None and _is_called_from(caller, self._outermost):
             return  # step() of a class that calls super().step(): one step, one round
-        if not optimizer.state and _makes_moments(caller):
+        if not optimizer.state and _is_initializing_state(caller):
             return
         if self._gossip.workers > 1 and (kwargs.get("closure") or any(a is not None for a in args[1:2])):
             raise ParameterError(
                 "step() was called with a closure",
                 "a decentralized optimizer averages inside step(), and the closure would see other "
-                "parameters than those that are on the wire",
+                "parameters than those that are being sent",
                 "call backward() yourself and then step() without a closure; L-BFGS cannot be decentralized",
             )
         self._outermost = caller
-        if self._looks() and not all(
-            self._gossip.transport.gather_shards(all_finite(gradients_of(optimizer)))
+        if self._is_guarded() and not all(
+            self._gossip.transport.gather_shards(all_finite(get_gradients(optimizer)))
         ):
-            self._skip()
+            self._skip_update()
         with torch.no_grad():
             self._gossip.before_step()
 
     @_disable_dynamo
-    def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if find_step_frame() is self._outermost:
             self._outermost = None
             with torch.no_grad():
                 self._gossip.after_step()
 
-    def _looks(self) -> bool:
+    def _is_guarded(self) -> bool:
         first = self._optimizer.param_groups[0]["params"][:1]
         return all(p.device.type == "cpu" for p in first) if self._guard is None else self._guard
 
-    def _skip(self) -> None:
-        """Without gradients the local step does nothing, and the exchange goes on in step with the others."""
-        drop(self._optimizer)
+    def _skip_update(self) -> None:
+        """Drop the gradients, so that the local step does nothing while the exchange continues."""
+        drop_gradients(self._optimizer)
         if not self._gossip.skipped:
             logger.warning(
                 "worker %d: a gradient was not finite in step %d; the local update was dropped, the exchange "
-                "goes on. gossip(optimizer).skipped counts further ones.",
+                "continues. gossip(optimizer).skipped counts further ones.",
                 self._gossip.worker,
                 self._gossip.step,
             )
         self._gossip.skipped += 1
 
 
-def install(gossip: Gossip, model: nn.Module | None, guard: bool | None) -> None:
-    """Let a handle take part in every step of its optimizer; see :class:`Hooks`."""
+def install_hooks(gossip: Gossip, model: nn.Module | None, guard: bool | None) -> None:
+    """Register the :class:`Hooks` that make a handle take part in every step of its optimizer."""
     gossip.bind(model, Hooks(gossip, model, guard).remove)
 
 
 def find_step_frame() -> FrameType:
-    """Return the frame that has called the running step hook."""
+    """Return the frame that called the running step hook."""
     frame = sys._getframe(2)
     while frame.f_back is not None and frame.f_globals.get("__name__") in _DISABLING:
         frame = frame.f_back
     return frame
 
 
-def _makes_moments(frame: FrameType | None) -> bool:
-    """True in the step of zeros with which torch.distributed.checkpoint gives an optimizer its state."""
+def _is_initializing_state(frame: FrameType | None) -> bool:
+    """Return whether this is the dummy step in which torch.distributed.checkpoint creates state."""
     while frame is not None and frame.f_code.co_name != "_init_optim_state":
         frame = frame.f_back
     return frame is not None
 
 
-def _runs_inside(frame: FrameType, outer: FrameType) -> bool:
-    """True while ``outer`` is on the stack below ``frame``; an outer step that raised is not."""
+def _is_called_from(frame: FrameType, outer: FrameType) -> bool:
+    """Return whether ``outer`` is among the callers of ``frame``; a step that has raised is not."""
     below: FrameType | None = frame.f_back
     while below is not None and below is not outer:
         below = below.f_back

@@ -5,18 +5,20 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from hf_decentral.engine import consensus
-from hf_decentral.engine.step import Gossip
+from hf_decentral.engine import registry
 from hf_decentral.transport import Processes
+
+if TYPE_CHECKING:
+    from hf_decentral.engine.handle import Gossip
 
 logger = logging.getLogger(__name__)
 
 
 def interrupt_waits(seconds: float) -> None:
-    """From another thread, end the exchanges for which a step has waited so long."""
-    for handle in consensus.list_handles():
+    """Abort the exchanges for which a step has waited at least ``seconds``; call it from another thread."""
+    for handle in registry.list_handles():
         since = handle.waiting_since
         if since is not None and time.monotonic() - since >= seconds and handle.may_give_up:
             _interrupt(handle)
@@ -33,9 +35,9 @@ def settle_rounds(gather: Callable[[Any], list[Any]]) -> None:
     Workers learn of a signal at different times. A round that one has started is started by all, or it would
     never end; one that any has given up is given up by all.
     """
-    handles = consensus.number_handles()
-    buckets = {(n, k): b for n, handle in handles.items() for k, b in enumerate(handle._buckets or ())}
-    own_started = {key for key, bucket in buckets.items() if bucket.begun is not None and not bucket.held}
+    handles = registry.number_handles()
+    transfers = {(n, k): own for n, handle in handles.items() for k, own in handle.transfers.items()}
+    own_started = {key for key, transfer in transfers.items() if not transfer.held}
     started, given_up = zip(*gather((own_started, {n: h.gave_up for n, h in handles.items()})), strict=True)
     for number, handle in handles.items():
         steps = [step for own in given_up if (step := own.get(number)) is not None]
@@ -49,5 +51,8 @@ def settle_rounds(gather: Callable[[Any], list[Any]]) -> None:
                 "one bit for bit. For that, raise TORCH_ELASTIC_SHUTDOWN_TIMEOUT.",
                 min(steps) + 1,
             )
-    for key in sorted(set().union(*started) & buckets.keys()):
-        buckets[key].release()
+    anywhere = set().union(*started)
+    for number, handle in handles.items():
+        for index, transfer in handle.transfers.items():
+            if (number, index) in anywhere:
+                transfer.release()

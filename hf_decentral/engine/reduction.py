@@ -1,8 +1,17 @@
-"""The mean of quantized gradients: the arithmetic that processes and simulated workers share.
+"""The arithmetic of the quantized All-Reduce, shared by real processes and simulated workers.
 
-Every host owns a shard of each piece. It receives the other hosts' quantized gradients for that shard, adds
-them to its own, and sends the quantized sum to all. Both quantizations keep their residual for the next step.
-The workers of a host first add up exactly, and each then speaks for a part of the piece.
+Gradients are split into chunks, and every host owns one shard of each chunk. For one chunk,
+:meth:`Reduction.steps` yields these collectives::
+
+    hop             between          sends                          the receiver then
+    SCATTER_INSIDE  a host's workers float32, a part to each        sums its part exactly
+    SCATTER         hosts            quantized shard k to host k    adds them to its own shard, quantizes
+    GATHER          hosts            the quantized sum, to all      has its part of the chunk
+    GATHER_INSIDE   a host's workers that part, still quantized     decodes the mean into the gradients
+
+The two inner hops are skipped if each host has one worker. Both quantizations keep their rounding error as a
+residual, and add it to the next step's gradient (error feedback). All workers decode the same bytes, so their
+gradients are bitwise equal.
 """
 
 from __future__ import annotations
@@ -18,16 +27,15 @@ from torch import Tensor
 
 from hf_decentral.codecs import tiles as tiling
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.codecs.low_bit import LowBitQuantizer
-from hf_decentral.codecs.quantizer import Quantizer
+from hf_decentral.codecs.quantizer import Quantizer, make_quantizer
 from hf_decentral.codecs.tiles import Chunk, Shapes
 from hf_decentral.errors import CheckpointError, SettingsError, unknown_name
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps, run_in_memory
 
 logger = logging.getLogger(__name__)
-# Shared by all pieces of one shape, so that it is compiled and checked once.
-_quantizer, _low_bit, _fused = cache(Quantizer), cache(LowBitQuantizer), cache(Quantizer.fuse)
-_MASKED = 0.99  # a gradient with a smaller share of nonzero numbers
+# Shared by all chunks of one shape, so that it is compiled and checked once.
+_get_quantizer, _fused = cache(make_quantizer), cache(Quantizer.fuse)
+_MIN_NONZERO_SHARE = 0.99  # a gradient with fewer nonzero elements counts as masked
 
 
 @cache
@@ -36,27 +44,27 @@ def _announce_compiling() -> None:
         logger.warning("Compiling the quantizer. That can take a minute, and less once torch has cached it.")
 
 
-def bits_of(code: str) -> int:
-    """Return the bits of a quantized number, or raise a :class:`SettingsError` for an unknown name."""
+def get_bits(code: str) -> int:
+    """Return a format's bits per element, or raise a :class:`SettingsError` for an unknown name."""
     if code not in QUANTIZED:
         raise unknown_name("averaging for All-Reduce", code, QUANTIZED)
     return QUANTIZED[code]
 
 
 class Reduction:
-    """One worker's side of the mean of a fixed set of gradients.
+    """One worker's state and arithmetic for averaging a fixed set of gradients; the module has a map.
 
     Args:
-        shapes: the gradients.
-        bits: of a quantized number.
-        position: of this worker.
-        device: of the gradients.
-        numbers: of the whole model, which set the size of a piece; None: these are all.
+        shapes: the gradients' shapes, by name.
+        bits: bits per quantized element.
+        position: this worker's host, and its place in that host.
+        device: the gradients' device.
+        numbers: gradient elements of the whole model, which set the chunk size; None: those of ``shapes``.
 
     Attributes:
-        pieces: what is sent together.
-        sizes: the numbers of each gradient.
-        checksum: ``[1]``, not finite once a mean was not; see :meth:`end_step`.
+        pieces: the chunks, each of which is sent as one message.
+        sizes: the number of elements of each gradient.
+        checksum: ``[1]``; not finite if any mean of this step was not. See :meth:`end_step`.
     """
 
     def __init__(
@@ -76,9 +84,7 @@ class Reduction:
         )
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
         self._quantizers = {
-            p: _low_bit(p.bits, p.rank, *p.shape[1:], device) if p.rank else _quantizer(p.bits, *p.shape[1:])
-            for p in self.pieces
-            if p.bits
+            p: _get_quantizer(p.bits, p.rank, *p.shape[1:], device) for p in self.pieces if p.bits
         }
         # [hosts, tiles, height, width]. The own shard and the last one swap places, so that all shards that
         # are sent away form one tensor.
@@ -86,7 +92,7 @@ class Reduction:
             p: self.checksum.new_zeros(position.hosts, p.shape[0] // self._workers, *p.shape[1:])
             for p in self._quantizers
         }
-        # Of each tile's last gradient, by which spikes are recognized below 4 bits.
+        # The norm of each tile's last gradient, to recognize spikes below 4 bits.
         self._norms = {p: r.new_zeros(*r.shape[:2], 1, 1) for p, r in self._residuals.items() if p.rank}
         self._unchecked = {part.name for p in self.pieces if p.rank for part in p.parts}
 
@@ -97,7 +103,7 @@ class Reduction:
         self._unchecked.remove(name)
         used = gradient.reshape(len(parameter), -1) != 0
         in_used_lines = int(used.any(0).sum() * used.any(1).sum())  # whole rows and columns stay zero
-        if int(used.sum()) < _MASKED * in_used_lines:
+        if int(used.sum()) < _MIN_NONZERO_SHARE * in_used_lines:
             self._unchecked.clear()
             logger.warning(
                 "%r has a hook and gradients that are zero. If that is a mask, int1 and int2 do not keep it: "
@@ -108,58 +114,58 @@ class Reduction:
     def fuse(self) -> bool:
         """Compile the quantizers; return False if one stays eager, for lack of a compiler that works."""
         fused = True
-        for piece, quantizer in self._quantizers.items():
-            hosts, shard = self._residuals[piece].shape[:2]
+        for chunk, quantizer in self._quantizers.items():
+            hosts, shard = self._residuals[chunk].shape[:2]
             if isinstance(quantizer, Quantizer):
                 _announce_compiling()
-                fused &= _fused(quantizer, (piece.shape[0], (hosts - 1) * shard, shard), self.checksum.device)
+                fused &= _fused(quantizer, (chunk.shape[0], (hosts - 1) * shard, shard), self.checksum.device)
         return fused
 
-    def steps(self, piece: Chunk, gradients: Mapping[str, Tensor]) -> Steps:
-        """Replace a piece of the flat gradients by its mean over the workers."""
+    def steps(self, chunk: Chunk, gradients: Mapping[str, Tensor]) -> Steps:
+        """Yield the collectives that replace one chunk of the flat gradients by its mean over the workers."""
         _, hosts, _, workers_per_host = self._position
-        quantizer = self._quantizers.get(piece)
-        tiles = piece.gather(gradients, torch.float32)
+        quantizer = self._quantizers.get(chunk)
+        tiles = chunk.gather(gradients, torch.float32)
         if workers_per_host > 1:
-            tiles = _sum((yield Exchange(Hop.SCATTER_INSIDE, tiles)), workers_per_host)
+            tiles = _sum_over_senders((yield Exchange(Hop.SCATTER_INSIDE, tiles)), workers_per_host)
         if quantizer is None:
-            message = _sum((yield Exchange(Hop.SCATTER, tiles)), hosts)
+            message = _sum_over_senders((yield Exchange(Hop.SCATTER, tiles)), hosts)
         else:
-            own, message = self._encode_shards(piece, tiles)
-            del tiles  # a piece in flight holds only its messages and its own shard
-            message = self._encode_sum(piece, own, (yield Exchange(Hop.SCATTER, message, (own,))))
+            own, message = self._encode_shards(chunk, tiles)
+            del tiles  # a chunk in flight holds only its messages and its own shard
+            message = self._encode_sum(chunk, own, (yield Exchange(Hop.SCATTER, message, (own,))))
             del own
         message = yield Exchange(Hop.GATHER, message)
         if workers_per_host > 1:
             message = yield Exchange(Hop.GATHER_INSIDE, message)
         self.checksum.add_((quantizer.scales(message) if quantizer else message).sum())
         weight = 1 / self._workers
-        piece.scatter(quantizer.decode(message, weight) if quantizer else message * weight, gradients)
+        chunk.scatter(quantizer.decode(message, weight) if quantizer else message * weight, gradients)
 
-    def _encode_shards(self, piece: Chunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the own shard as it is, and the message that has a part for each host."""
-        host, residual = self._position.host, self._residuals[piece]
+    def _encode_shards(self, chunk: Chunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
+        """Return this host's shard unquantized, and the message with a quantized shard for each host."""
+        host, residual = self._position.host, self._residuals[chunk]
         shards = tiles.view_as(residual)
         own = shards[host].clone()
         shards[host] = shards[-1]
-        message = self._encode(piece, shards[:-1].flatten(0, 1), slice(-1))
-        # The last host's part goes back to its place. Nobody reads the part for this host.
+        message = self._encode(chunk, shards[:-1].flatten(0, 1), slice(-1))
+        # The last host's part goes back to its place. The part for this host is never read.
         last = min(host, len(shards) - 2) * len(own)
         return own, torch.cat([message, message[last : last + len(own)]])
 
-    def _encode_sum(self, piece: Chunk, own: Tensor, received: Tensor) -> Tensor:
-        """Return the message for the sum of the own shard over all hosts."""
+    def _encode_sum(self, chunk: Chunk, own: Tensor, received: Tensor) -> Tensor:
+        """Sum this host's shard over all hosts, and return it quantized."""
         host, hosts, *_ = self._position
-        quantizer, parts = self._quantizers[piece], torch.unflatten(received, 0, (hosts, -1))
+        quantizer, parts = self._quantizers[chunk], torch.unflatten(received, 0, (hosts, -1))
         parts[host] = parts[-1]
-        others = _sum(quantizer.decode(parts[:-1].flatten(0, 1)), hosts - 1)
-        return self._encode(piece, others.add_(own), slice(-1, None))
+        others = _sum_over_senders(quantizer.decode(parts[:-1].flatten(0, 1)), hosts - 1)
+        return self._encode(chunk, others.add_(own), slice(-1, None))
 
-    def _encode(self, piece: Chunk, tiles: Tensor, shards: slice) -> Tensor:
+    def _encode(self, chunk: Chunk, tiles: Tensor, shards: slice) -> Tensor:
         state = [
-            kept[piece][shards].flatten(0, 1) for kept in (self._residuals, self._norms) if piece in kept
+            kept[chunk][shards].flatten(0, 1) for kept in (self._residuals, self._norms) if chunk in kept
         ]
-        return self._quantizers[piece].encode(tiles, *state)
+        return self._quantizers[chunk].encode(tiles, *state)
 
     def end_step(self, checksums: Tensor) -> None:
         """Drop the residuals if any of the model's checksums is not finite: that step is skipped."""
@@ -172,16 +178,18 @@ class Reduction:
     def residuals(self) -> dict[str, Tensor]:
         """Return a flat copy of each gradient's residual; below 4 bits also of its tiles' norms."""
         flat = {name: self.checksum.new_zeros(size) for name, size in self.sizes.items()}
-        for piece, residual in self._residuals.items():
-            piece.scatter(self._of_all_tiles(residual), flat)
-        for piece, norms in self._norms.items():
-            flat |= {key: x.clone() for key, x in _by_part(piece, self._of_all_tiles(norms)).items()}
+        for chunk, residual in self._residuals.items():
+            chunk.scatter(self._expand_to_host(residual), flat)
+        for chunk, norms in self._norms.items():
+            flat |= {
+                key: x.clone() for key, x in _split_norms_by_part(chunk, self._expand_to_host(norms)).items()
+            }
         return flat
 
     def load(self, residuals: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Replace the residuals, and return what has no place here.
+        """Replace the residuals, and return those that do not belong to this reduction.
 
-        That is the residual of another parameter, or of numbers that this worker does not quantize.
+        Those are the residuals of another parameter, or of elements that this worker does not quantize.
 
         Raises:
             CheckpointError: a residual of another size than its parameter.
@@ -190,82 +198,83 @@ class Reduction:
         for name in flat.keys() & residuals.keys():
             if residuals[name].numel() != self.sizes[name]:
                 raise CheckpointError(
-                    f"the residual of {name!r} has {residuals[name].numel()} numbers",
+                    f"the residual of {name!r} has {residuals[name].numel()} elements",
                     f"expected {self.sizes[name]}, as many as this process holds of that parameter",
                     "load the state that this process saved for the same model",
                 )
             flat[name].copy_(residuals[name].flatten())
-        for piece, residual in self._residuals.items():
-            tiles = piece.gather(flat, residual.dtype).view(-1, *residual.shape)
-            residual.copy_(self._swapped(tiles[self._position.local]))
+        for chunk, residual in self._residuals.items():
+            tiles = chunk.gather(flat, residual.dtype).view(-1, *residual.shape)
+            residual.copy_(self._swap_own_shard(tiles[self._position.local]))
             tiles[self._position.local] = 0.0
-            piece.scatter(tiles, flat)
+            chunk.scatter(tiles, flat)
         self._load_norms(residuals)
         rest = {key: flat.get(key, x) for key, x in residuals.items() if norms_owner(key) not in flat}
         return {name: residual for name, residual in rest.items() if name not in flat or residual.any()}
 
     def _load_norms(self, saved: Mapping[str, Tensor]) -> None:
-        """Where a part was tiled differently, its residual's norm stands in for its last gradient's."""
-        for piece, own in self._norms.items():
-            estimate = torch.linalg.vector_norm(self._residuals[piece], dim=(2, 3), keepdim=True)
-            norms = self._of_all_tiles(estimate)
-            for key, part in _by_part(piece, norms).items():
+        """Restore the tiles' gradient norms; for a part that was tiled differently, use its residual's
+        norm."""
+        for chunk, own in self._norms.items():
+            estimate = torch.linalg.vector_norm(self._residuals[chunk], dim=(2, 3), keepdim=True)
+            norms = self._expand_to_host(estimate)
+            for key, part in _split_norms_by_part(chunk, norms).items():
                 if key in saved:
                     part.copy_(saved[key])
-            own.copy_(self._swapped(norms[self._position.local]))
+            own.copy_(self._swap_own_shard(norms[self._position.local]))
 
-    def _of_all_tiles(self, own: Tensor) -> Tensor:
-        """Return state in the order of its piece, with zeros for the other workers of this host."""
+    def _expand_to_host(self, own: Tensor) -> Tensor:
+        """Return this worker's per-tile state in chunk order, with zeros for the host's other workers."""
         tiles = own.new_zeros(self._position.workers_per_host, *own.shape)
-        tiles[self._position.local] = self._swapped(own)
+        tiles[self._position.local] = self._swap_own_shard(own)
         return tiles
 
-    def _swapped(self, shards: Tensor) -> Tensor:
+    def _swap_own_shard(self, shards: Tensor) -> Tensor:
         order, host = list(range(len(shards))), self._position.host
         order[host], order[-1] = order[-1], order[host]
         return shards[order]
 
 
-def _by_part(piece: Chunk, norms: Tensor) -> dict[str, Tensor]:
-    """Return views of a piece's norms. A key names a part's place, which FSDP2 may change in any step."""
+def _split_norms_by_part(chunk: Chunk, norms: Tensor) -> dict[str, Tensor]:
+    """Return views of a chunk's norms, keyed by each part's position, which FSDP2 may change in any step."""
     return {
-        f"{part.name}:{part.first},{span.start}-{span.stop} of {piece.shape}:norms": norms.view(-1)[span]
-        for part, span in piece.spans()
+        f"{part.name}:{part.first},{span.start}-{span.stop} of {chunk.shape}:norms": norms.view(-1)[span]
+        for part, span in chunk.spans()
     }
 
 
 def norms_owner(key: str) -> str | None:
-    """Return the parameter in a key of :func:`_by_part`; None for other keys."""
+    """Return the parameter name in a state key of tile norms; None for any other key."""
     return key.rsplit(":", 2)[0] if key.endswith(":norms") else None
 
 
-def _sum(received: Tensor, senders: int) -> Tensor:
+def _sum_over_senders(received: Tensor, senders: int) -> Tensor:
     return torch.unflatten(received, 0, (senders, -1)).sum(0)
 
 
 class SimulatedAllReduce:
-    """The quantized mean for workers in one process; bitwise what as many single-worker hosts compute.
+    """The quantized All-Reduce for workers in one process, bitwise equal to that of one host per worker.
 
     Args:
-        code: as of ``QuantizedAllReduce``.
+        code: the format, as for ``QuantizedAllReduce``.
         parameters: named tensors ``[W, *shape]``, in the model's order.
 
     Attributes:
-        workers: each worker's side.
+        workers: each worker's :class:`Reduction`.
     """
 
     def __init__(self, code: str, parameters: Iterable[tuple[str, Tensor]]) -> None:
         named = list(parameters)[::-1]
         shapes, like = {name: tensor.shape[1:] for name, tensor in named}, named[0][1]
         self.workers = [
-            Reduction(shapes, bits_of(code), Position(w, len(like)), like.device) for w in range(len(like))
+            Reduction(shapes, get_bits(code), Position(w, len(like)), like.device) for w in range(len(like))
         ]
 
     @torch.no_grad()
     def reduce_(self, gradients: Mapping[str, Tensor]) -> None:
         """Replace each row of the contiguous gradients ``[W, *shape]`` by the mean."""
         rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
-        for piece in self.workers[0].pieces:
-            run_in_memory([worker.steps(piece, own) for worker, own in zip(self.workers, rows, strict=True)])
+        for chunk in self.workers[0].pieces:
+            run_in_memory([worker.steps(chunk, own) for worker, own in zip(self.workers, rows, strict=True)])
         for worker in self.workers:
             worker.end_step(worker.checksum)

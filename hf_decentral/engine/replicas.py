@@ -1,4 +1,4 @@
-"""Find replicas that should be equal and are not, from a few numbers of each parameter."""
+"""Detect replicas that should be equal but have drifted, from a small fingerprint of each parameter."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.engine.bucket import to_local
+from hf_decentral.engine.parameters import to_local
 
 logger = logging.getLogger(__name__)
-_FIRST_CHECK, _CHECK_EVERY = 10, 200
+_EARLY_CHECKS, _CHECK_EVERY = (10, 50, 100), 200
 _PARTS = 8
 # Unequal hardware rounds differently. Up to this share of a tensor's norm, replicas count as equal.
 _TOLERANCE = 1e-5
@@ -36,8 +36,8 @@ class Drift(NamedTuple):
 
 
 def is_check_due(step: int) -> bool:
-    """Return whether to compare the replicas in this step. The early check finds a wrong setup."""
-    return step == _FIRST_CHECK or (step > 0 and step % _CHECK_EVERY == 0)
+    """Return whether to compare the replicas in this step. Early checks find a wrong setup."""
+    return step in _EARLY_CHECKS or (step > 0 and step % _CHECK_EVERY == 0)
 
 
 @torch.no_grad()

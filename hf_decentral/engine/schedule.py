@@ -1,11 +1,11 @@
-"""Which round comes next, where that depends on how far apart the workers are (consensus control).
+"""Skip gossip rounds while the workers' parameters are close to each other (consensus control).
 
-The consensus distance takes as many bytes as an exchange; a sketch of it takes two kilobytes. With signs
-``a`` drawn at random and a worker's parameters cut into rows of :data:`WIDTH`, ``s_i = sum_r a_r x_i[r]`` is
-linear in ``x_i``, and ``mean_i ||s_i - mean s||^2`` has the squared consensus distance as its expectation (a
-random projection; its relative standard error is at most ``sqrt(2 / WIDTH)`` where the differences are spread
-evenly). The means of ``s_i`` and ``||s_i||^2`` over the workers travel behind the computing, so that the
-decision rests on the parameters of one step ago, and is the same on every worker.
+Computing the consensus distance costs as many bytes as an exchange; a sketch of it costs two kilobytes. With
+random signs ``a`` and a worker's parameters split into rows of :data:`WIDTH`, ``s_i = sum_r a_r x_i[r]`` is
+linear in ``x_i``, and the expectation of ``mean_i ||s_i - mean s||^2`` is the squared consensus distance (a
+random projection; its relative standard error is at most ``sqrt(2 / WIDTH)`` if the differences are spread
+evenly). Averaging ``s_i`` and ``||s_i||^2`` over the workers overlaps with compute, so each decision uses the
+parameters of one step ago, and is the same on every worker.
 """
 
 from __future__ import annotations
@@ -25,11 +25,10 @@ WIDTH = 256
 
 
 class Schedule:
-    """The round of each step.
+    """Chooses each step's round from an estimate of the consensus distance.
 
     Args:
-        topology: whose rounds take place when the distance asks for them; all do where it has no ``least``.
-        transport: how to reach the others.
+        topology: its next round runs in each step in which the distance is at least ``topology.least``.
 
     Attributes:
         distance: the latest estimate of the consensus distance.
@@ -45,42 +44,37 @@ class Schedule:
         self._pending: Pending | None = None
         self._step = -1
         self._round = self._idle
-        self._begun = 0
+        self._rounds_begun = 0
         self._before = 0, 0.0
         self.distance = 0.0
 
     def __call__(self, step: int) -> Round:
-        """The round of a step; steps are asked for in their order, each as often as wanted."""
-        if not self._topology.least:
-            return self._topology(step)
+        """Decide and return the round of a step. Steps must come in order, and may repeat."""
         if step != self._step:
-            self.read()
-            # Written so that a distance of NaN asks for a round.
+            self.read_estimate()
+            # Written so that a distance of NaN triggers a round.
             idle = self.distance < self._topology.least
-            self._before = self._begun, self.distance
-            self._round = self._idle if idle else self._topology(self._begun)
-            self._begun += not idle
+            self._before = self._rounds_begun, self.distance
+            self._round = self._idle if idle else self._topology(self._rounds_begun)
+            self._rounds_begun += not idle
             self._step = step
         return self._round
 
     def peek(self, step: int) -> Round:
-        """The same, where it is decided; else the round that comes next. Decides nothing."""
-        if not self._topology.least:
-            return self._topology(step)
-        return self._round if step == self._step else self._topology(self._begun)
+        """Return a step's round if it is decided, else the topology's next round, without deciding."""
+        return self._round if step == self._step else self._topology(self._rounds_begun)
 
     @torch.no_grad()
-    def look(self, flats: Sequence[Tensor], step: int, copies: Sequence[int] = ()) -> None:
-        """Begin to estimate how far apart the workers are, from the buckets ``[W, P]`` of this process.
+    def start_estimate(self, flats: Sequence[Tensor], step: int, copies: Sequence[int] = ()) -> None:
+        """Start estimating the consensus distance from this process's buckets ``[W, P]``.
 
         Args:
-            flats: the buckets.
-            step: the one whose round has begun.
-            copies: how many processes of this worker hold each of them; once where it is left out.
+            step: the step whose round has just begun.
+            copies: how many processes of this worker hold each bucket; one by default.
         """
-        if not flats or not self._topology.least:
+        if not flats:
             return
-        self.read()
+        self.read_estimate()
         if self._sketch is None or self._sketch.device != flats[0].device:
             self._sketch = flats[0].new_empty((len(flats[0]), WIDTH + 1), dtype=torch.float64)
         sketch = self._sketch.zero_()
@@ -89,47 +83,45 @@ class Schedule:
         sketch[:, WIDTH] = sketch[:, :WIDTH].square().sum(1)
         self._pending = self._transport.start(Send(self._mean, sketch), step, len(flats))
 
-    def settle(self) -> None:
-        """Wait until nothing is on the wire."""
+    def wait(self) -> None:
+        """Wait until the sketch is no longer in flight."""
         if self._pending is not None:
             self._pending.settle()
 
     def state_dict(self, step: int, combined: bool) -> dict[str, Any]:
-        """What a checkpoint must hold; the round of ``step`` is begun again unless it is combined."""
-        if not self._topology.least:
-            return {}
+        """Return the state for a checkpoint; the round of ``step`` is repeated unless it was combined."""
         again = not combined and step == self._step
-        begun, distance = self._before if again else (self._begun, self.distance)
+        begun, distance = self._before if again else (self._rounds_begun, self.distance)
         return {"rounds": begun, "distance": distance}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on where :meth:`state_dict` was taken."""
+        """Restore the result of :meth:`state_dict`."""
         self._pending = None
         self._step = -1
         self._round = self._idle
-        self._begun = int(state.get("rounds", 0))
+        self._rounds_begun = int(state.get("rounds", 0))
         self.distance = float(state.get("distance", 0.0))
-        self._before = self._begun, self.distance
+        self._before = self._rounds_begun, self.distance
 
-    def read(self) -> None:
-        """Wait for the latest estimate."""
+    def read_estimate(self) -> None:
+        """Wait for the latest estimate, and store it in ``distance``."""
         if self._pending is not None:
             mean = self._pending.result()[0]
             self._pending = None
-            # Rounding may leave a little less than nothing.
+            # Rounding may make the difference slightly negative.
             squared = float((mean[WIDTH] - mean[:WIDTH].square().sum()).clamp(min=0))
             self.distance = sum(self._transport.gather_shards(squared)) ** 0.5
 
 
 class Sketcher:
-    """The random projection; every process draws the same signs for the same tensor number."""
+    """A random projection whose signs depend only on a tensor's index, so all processes draw the same."""
 
     def __init__(self) -> None:
         self._signs: dict[int, Tensor] = {}
 
     def add(self, x: Tensor, number: int, sketch: Tensor, factor: float) -> None:
         """Add the projection of ``x [W, P]``, times a factor, to ``sketch [W, WIDTH]``."""
-        x = _real(x)
+        x = _to_real(x)
         rows, whole = x.shape[1] // WIDTH, x.shape[1] // WIDTH * WIDTH
         signs = self._signs.get(number)
         if signs is None or len(signs) != rows + 1 or signs.device != x.device or signs.dtype != x.dtype:
@@ -141,8 +133,8 @@ class Sketcher:
             out[: len(own) - whole] += factor * (signs[rows] * own[whole:]).to(out.device)
 
 
-def _real(x: Tensor) -> Tensor:
-    """The numbers of a bucket, two for a complex one; half precision is summed in single."""
+def _to_real(x: Tensor) -> Tensor:
+    """Return a bucket as real values: complex ones as pairs, half precision as float32."""
     if x.is_complex():
         return torch.view_as_real(x).flatten(1)
     return x.float() if x.dtype in HALF else x

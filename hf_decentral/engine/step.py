@@ -1,187 +1,165 @@
-"""One step of a decentralized optimizer, in four words: finish, combine, local, begin."""
+r"""The gossip step. In the default order, adapt while combine, two neighbours communicate like this::
+
+    worker i:  forward, backward  | finish | combine | local | begin |  forward, backward  | finish ...
+                                      ^                          \                            ^
+    network:   ... x_j(t) ------------+                           +--- x_i(t+1), x_j(t+1) ---+
+                                      v                          /                            v
+    worker j:  forward, backward  | finish | combine | local | begin |  forward, backward  | finish ...
+
+1. finish: wait for the exchange that began one step ago.
+2. combine: replace the parameters by the weighted mean of this worker's and its neighbours'.
+3. local: run the optimizer's own step, with the gradients from before the mean.
+4. begin: copy the parameters into buckets, start sending them, and return at once.
+
+``hooks.py`` calls 1 and 2 before ``optimizer.step()``, and 4 after it. The orders ``"atc"`` and ``"cta"`` run
+4, 1 and 2 without a pause, after the local step or before the forward pass.
+
+For each bucket, the averaging method's generator yields a ``Send``, ``bucket.Transfer`` passes it to the
+transport, and the generator gets the weighted sum back. A worker sends one message per bucket and neighbour;
+a mean over three or more workers is one All-Reduce in their group. No barrier involves all workers.
+"""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hf_decentral.engine import consensus, stopping
-from hf_decentral.engine.bucket import Bucket, Buckets, Name
-from hf_decentral.engine.gradients import Rates, adjust, get_trainable, mark_trained
-from hf_decentral.engine.handshake import Wire, renewed
-from hf_decentral.engine.loading import Loads
-from hf_decentral.engine.memories import Memories
-from hf_decentral.engine.plan import Order, Plan, too_many_in_flight
+from hf_decentral.averaging import rules
+from hf_decentral.averaging.base import Plan
+from hf_decentral.engine import consensus, registry, stopping
+from hf_decentral.engine.bucket import Bucket, Buckets, Transfer
+from hf_decentral.engine.checks import Describe, check_parameters
+from hf_decentral.engine.gradients import LearningRates, correct_gradients
+from hf_decentral.engine.handshake import build_on_all_ranks, describe_parameters, make_equal
+from hf_decentral.engine.method_state import MethodStates, WeightLoads
+from hf_decentral.engine.parameters import get_params, get_trainable, reshard
+from hf_decentral.engine.plan import make_overlap_error
 from hf_decentral.engine.schedule import Schedule
-from hf_decentral.engine.sharing import reshard, sharing
-from hf_decentral.engine.waiting import Waiting
-from hf_decentral.errors import ParameterError, wrong_checkpoint
-from hf_decentral.rounds import Round
-from hf_decentral.topology.base import Topology
-from hf_decentral.transport import Transport
+from hf_decentral.errors import LaunchError, ParameterError, PeerLost
+from hf_decentral.rounds import Order, Round
+from hf_decentral.transport import Processes, Transport
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
 
-HANDLE = "_hf_decentral_gossip"
-"""The attribute of a decentralized optimizer that holds its :class:`Gossip`."""
-
 
 class Phase(Enum):
-    """Where the round of a step stands."""
+    """The progress of the current step's round."""
 
-    READY = "the round of this step has not begun"
-    UNDER_WAY = "it is on the wire"
-    COMBINED = "it is done, the local step is next"
+    READY = "the round has not begun"
+    IN_FLIGHT = "it is being sent"
+    COMBINED = "it is applied, and the local step is next"
 
 
-class Gossip(Waiting):
-    """What stands behind ``gossip(optimizer)``. Each step of the optimizer is
+class GossipStep:
+    """The phases of a gossip step; the base class of :class:`~hf_decentral.engine.Gossip`.
 
-    1. finish: wait for the exchange that began one step ago,
-    2. combine: put the weighted mean of the neighbours in the place of the parameters,
-    3. local: the optimizer's own step, with the gradients that were taken before,
-    4. begin: copy the parameters, start to send the copy, and return at once.
-
-    The optimizer's step hooks do 1 and 2 before its own step, and 4 after it. That is adapt while combine;
-    the other orders are the same words in another order.
+    A failed exchange ends the run, except after a signal: then the remaining steps are local, so that the
+    checkpoint is still written.
 
     Args:
-        name: how to call a parameter in a message.
+        name: returns a parameter's name for error messages.
 
     Attributes:
-        optimizer: the user's.
-        transport: what carries the numbers.
-        plan: how to gossip.
-        step: optimizer steps taken; also the number of the round that averages the present parameters.
+        optimizer: the user's optimizer.
+        transport: sends the parameters.
+        plan: the topology, averaging method and order.
+        step: optimizer steps taken; also the number of the round that averages the current parameters.
         skipped: local updates that were dropped because a gradient was not finite.
         overflowed: whether GradScaler dropped this worker's update in the last step.
-        loss: the latest loss of each worker here, for the methods that look at it; ``[W]``. Each process of a
-            worker sets that of its own batch, and the mean counts.
-        process: number of the process that takes part; a fork of it does not.
-        named: the model whose parameters have rules by their names, if there are rules.
-        lost: the error with which the exchanges came to an end; every later wait raises it again.
+        loss: the latest loss of each local worker, ``[W]``, for the methods that use it. Each process of a
+            worker sets the loss of its own batch, and their mean is used.
+        named: the model whose parameter names the averaging rules refer to; None without rules.
+        lost: the error of a failed exchange; every later wait raises it again.
+        gave_up: the step from which a signal has ended all exchanges, or None.
+        waiting_since: when the current interruptible wait began, or None. Other threads read it.
     """
 
-    def __init__(self, optimizer: Optimizer, name: Name, transport: Transport, plan: Plan) -> None:
-        self.optimizer = optimizer
-        self.transport = transport
-        self.step = 0
-        self.skipped = 0
+    def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: Plan) -> None:
+        self.optimizer, self.transport, self.describe_parameter = optimizer, transport, name
+        self.step = self.skipped = 0
         self.overflowed = False
         self.loss: Tensor | None = None
         self.named: nn.Module | None = None
-        self._rates = Rates(optimizer)
-        self._wire = Wire(transport, name, plan.bucket_mb)
+        self.lost: PeerLost | None = None
+        self.gave_up: int | None = None
+        self.waiting_since: float | None = None
+        self._rates = LearningRates(optimizer)
         self._phase = Phase.READY
         self._buckets: Buckets | None = None
-        self._equal: dict[int, Tensor] = {}
-        self._loaded: dict[int, dict[str, Any]] = {}  # what a checkpoint says was under way, by bucket
-        self._away = self._retired = False
-        self._remove_hooks: Callable[[], None] = lambda: None
-        self._shared: list[FSDPModule] = []
-        self.process = os.getpid()
-        self.follow(plan)
-        consensus.register(self)
+        self._checked: list[Tensor] | None = None  # what required gradients when the buckets last matched
+        self._synchronized: dict[int, Tensor] = {}
+        self._to_resend: dict[int, dict[str, Any]] = {}  # in flight in a loaded checkpoint, by bucket
+        self._suspended = self._retired = False
+        self._fsdp_modules: list[FSDPModule] = []
+        self.set_plan(plan)
 
-    def follow(self, plan: Plan) -> None:
-        """Gossip as a plan says; for another one later see :func:`~hf_decentral.engine.attach.replan`."""
+    def set_plan(self, plan: Plan) -> None:
+        """Use a plan from now on; to change it during training, call ``attach.replan``."""
         self.plan = plan
-        self._alone = self.workers == 1 and not plan.method.single
-        self._schedule = Schedule(plan.topology, self.transport)
-        self._memories = Memories(plan, self.transport.local)
-        self._loads = Loads()
+        self._is_alone = self.workers == 1 and not plan.method.single
+        self._schedule = Schedule(plan.topology, self.transport) if plan.topology.least else None
+        # One period of rounds by rule, so that a step only looks its round up.
+        plans = {0: plan, **plan.others}
+        self._periods = {rule: own.topology.rounds() for rule, own in plans.items() if own.topology.period}
+        # A round may start late or be dropped, unless its start changes the weights or the schedule.
+        self._can_stop_early = not any(own.method.scales or own.topology.least for own in plans.values())
+        self._states = MethodStates(plan, self.transport.local)
+        self._loads: WeightLoads | None = None
         if self._buckets is not None:
-            self._memories.fit(self._buckets)
+            self._states.prepare(self._buckets)
 
-    def bind(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
-        """Record the model, and how to remove the hooks that call this handle."""
-        self._remove_hooks = remove_hooks
-        self._shared = sharing(model)
-        self.named = model if self.plan.rules else None
+    @property
+    def workers(self) -> int:
+        """The number of workers."""
+        return self.transport.workers
 
-    # ---- the four words ----
+    @property
+    def transfers(self) -> dict[int, Transfer]:
+        """The exchanges in flight, by bucket index."""
+        return {k: b.transfer for k, b in enumerate(self._buckets or ()) if b.transfer is not None}
+
+    # ---- what the hooks call ----
 
     def before_step(self) -> None:
-        """1 finish, 2 combine: the local step starts from the average."""
-        self._check_turn()
-        if self._alone:
+        """Finish and combine the round, so that the local step starts from the average."""
+        self._check_can_step()
+        if self._is_alone:
             return
-        self._after_loads()
-        late = self.plan.order is Order.AWC and self._phase is not Phase.COMBINED
+        self._resume_after_load()
+        stale = self.plan.order is Order.AWC and self._phase is not Phase.COMBINED
         if self.plan.order is not Order.ATC:
             self.average()
-        adjust(self.plan.method, self._fitting(), self._memories.states, late, self.transport)
+        buckets = self._update_buckets()
+        if self.plan.method.gradient is not None:
+            correct_gradients(self.plan.method, buckets, self._states.states, stale, self.transport)
 
     def average(self) -> None:
-        """Average the present parameters with the neighbours', unless that is done already."""
-        if self._alone or self._away:
+        """Average the current parameters with the neighbours', unless that is already done."""
+        if self._is_alone or self._suspended:
             return
-        with torch.inference_mode(False), torch.no_grad():  # what is kept must serve in training too
+        with torch.inference_mode(False), torch.no_grad():  # training reuses the buffers created here
             if self._phase is Phase.READY:
-                self._fitting()
+                self._update_buckets()
                 self.begin(self.step)
             self.combine()
 
-    def finish(self) -> None:
-        """Wait until nothing is on the wire; the parameters stay as they are.
-
-        Raises:
-            PeerLost: a neighbour sent nothing within the deadline.
-        """
-        self._await(self._buckets or ())
-        with self._failing():
-            for bucket in self._buckets or ():
-                bucket.finish()
-            self._schedule.settle()
-
-    @torch.no_grad()
-    def combine(self) -> None:
-        """Finish what is under way, and bring it into the parameters.
-
-        Raises:
-            PeerLost: a neighbour sent nothing within the deadline.
-        """
-        if self._phase is not Phase.UNDER_WAY:
-            return
-        if self.plan.method.informed and self.plan.order is Order.AWC:  # its round began at an older rate
-            for number, bucket in enumerate(self._buckets or ()):
-                self._memories.states[number].local.rate = self._rates.of(bucket, number, self.step)
-        self._land()
-        self._phase = Phase.COMBINED
-
-    def _land(self) -> None:
-        """Apply the exchanges that are due in this step."""
-        reshard(self._shared)
-        due = [
-            b for b in self._buckets or () if b.begun is not None and self.step >= b.begun + self.plan.late_by
-        ]
-        self._await(due)
-        with self._failing():
-            for bucket, state in zip(self._buckets or (), self._memories.states, strict=True):
-                if bucket.begun is not None and bucket in due:
-                    bucket.combine(state, self.plan.method.land)
-            self._schedule.read()
-
-    def flush(self) -> None:
-        """Wait for the exchange under way and apply it to the parameters; the next step then skips it."""
-        with torch.inference_mode(False):
-            self.combine()
-
     def after_step(self) -> None:
-        """4 begin; adapt-then-combine finishes and combines at once."""
-        if self._alone:
+        """Begin the next round; adapt-then-combine also finishes and combines it."""
+        if self._is_alone:
             self.step += 1
         elif self.plan.order is Order.ATC:
-            if self.plan.late_by:
-                self._land()  # first, since the next round may begin in this step
+            if self.plan.late_by:  # apply a delayed round first, since the next may begin in this step
+                self._phase = Phase.IN_FLIGHT
+                self.combine()
             self.begin(self.step)
             self.combine()
             self.step += 1
@@ -189,194 +167,199 @@ class Gossip(Waiting):
         else:
             self.begin(self.step + 1)
 
+    # ---- finish, combine, begin ----
+
+    def finish(self) -> None:
+        """Wait until no message is in flight; the parameters stay unchanged.
+
+        Raises:
+            PeerLost: a neighbour sent nothing within the deadline.
+        """
+        self._prepare_wait(self._buckets or ())
+        with self._handle_peer_lost():
+            for transfer in self.transfers.values():
+                transfer.wait()
+            if self._schedule is not None:
+                self._schedule.wait()
+
+    def combine(self) -> None:
+        """Apply the exchanges that are due to the parameters, each bucket as soon as it has arrived.
+
+        Raises:
+            PeerLost: a neighbour sent nothing within the deadline.
+        """
+        if self._phase is not Phase.IN_FLIGHT:
+            return
+        plan, buckets, states = self.plan, self._buckets or (), self._states.states
+        with torch.inference_mode(False), torch.no_grad():
+            if plan.method.informed and plan.order is Order.AWC:  # the round began with an older rate
+                for index, bucket in enumerate(buckets):
+                    states[index].local.rate = self._rates.get_rate(bucket, index, self.step)
+            reshard(self._fsdp_modules)
+            due = [b for b in buckets if b.begun is not None and self.step >= b.begun + plan.late_by]
+            self._prepare_wait(due)
+            with self._handle_peer_lost():
+                for bucket, state in zip(buckets, states, strict=True):
+                    if bucket.transfer is not None and bucket in due:
+                        bucket.apply(bucket.transfer, state, plan.method.land)
+                if self._schedule is not None:
+                    self._schedule.read_estimate()
+        self._phase = Phase.COMBINED
+
     def begin(self, step: int) -> None:
-        """Start to send the parameters in the round of a step, and return at once."""
-        buckets = self._buckets if self._buckets is not None else self._fitting()
-        with self._failing():
+        """Start sending the parameters in the round of ``step``, and return at once."""
+        buckets = self._buckets if self._buckets is not None else self._update_buckets()
+        with self._handle_peer_lost():
             if self.plan.method.informed and self.loss is not None:
                 self.loss = consensus.average_over_shards(self.loss, self.transport)
-            for number, bucket in enumerate(buckets if self.gave_up is None else ()):
-                self._begin(bucket, number, step)
-            self._schedule.look([bucket.x for bucket in buckets], step, [bucket.copies for bucket in buckets])
-        self.step, self._phase = step, Phase.UNDER_WAY
+            for index, bucket in enumerate(buckets if self.gave_up is None else ()):
+                self._send_bucket(bucket, index, step)
+            if self._schedule is not None:
+                self._schedule.start_estimate([b.x for b in buckets], step, [b.copies for b in buckets])
+        self.step, self._phase = step, Phase.IN_FLIGHT
 
-    def _round(self, plan: Plan, step: int) -> Round:
-        """The round of a step, for the parameters of a plan."""
-        return self._schedule(step) if plan.topology is self.topology else plan.topology(step)
+    def _get_round(self, rule: int, step: int) -> Round:
+        """Return the round of a step for the parameters of an averaging rule."""
+        if self._schedule is not None:
+            return self._schedule(step)
+        period = self._periods.get(rule)
+        return period[step % len(period)] if period else self.plan.of(rule).topology(step)
 
-    def _begin(self, bucket: Bucket, number: int, step: int) -> None:
-        """Begin with one bucket, unless it still travels, as it may for several steps."""
-        plan = self.plan.of(bucket.rule)
-        round = self._round(plan, step)
-        if bucket.begun is not None:
-            if not round.idle:  # one that no plan could foresee
-                raise too_many_in_flight(plan.topology.name, plan.delay or 0)
+    def _send_bucket(self, bucket: Bucket, index: int, step: int) -> None:
+        """Start a bucket's exchange, unless a delayed one is still in flight."""
+        plan, round = self.plan.of(bucket.rule), self._get_round(bucket.rule, step)
+        if bucket.transfer is not None:
+            if not round.idle:  # make_plan cannot foresee this for a topology without a period
+                raise make_overlap_error(plan.topology.name, plan.delay or 0)
             return
-        saved = self._loaded.pop(number, None)
-        if saved is not None:  # a checkpoint was loaded: what was under way is sent again
+        saved = self._to_resend.pop(index, None)
+        if saved is not None:  # send again what was in flight when the checkpoint was saved
             step = int(saved["begun"])
-            round = self._round(plan, step)
+            round = self._get_round(bucket.rule, step)
             bucket.x.copy_(saved["sent"])
-        elif round.idle and plan.method.delays:  # such a method does nothing then
-            if plan.topology.least:
-                bucket.fill()  # it looks at the copy
+        elif round.idle and plan.method.delays:  # such a method does nothing in an idle round
+            if self._schedule is not None:
+                bucket.fill()  # the schedule estimates the distance from the copy
             return
         else:
             bucket.fill()
-        state = self._memories.states[number]
+        state = self._states.states[index]
         if plan.method.informed:
-            state.local.loss, state.local.rate = self.loss, self._rates.of(bucket, number, step)
+            state.local.loss, state.local.rate = self.loss, self._rates.get_rate(bucket, index, step)
         exchange = plan.method(bucket.x, round, state)
-        held = stopping.is_requested() and self._can_stop_early  # the resumed run begins it again
-        bucket.begin(exchange, self.transport, step, number, plan.method.background, held)
+        # After a signal the round may never be used, and the resumed run sends it again.
+        held = stopping.probe is not None and stopping.probe() and self._can_stop_early
+        bucket.transfer = Transfer(
+            exchange, bucket.x, self.transport, step, index, plan.method.background, held
+        )
         if plan.method.scales:
             bucket.put(bucket.x)
 
     def discard(self) -> None:
-        """Let what is under way arrive, and drop it: for those who load other parameters next."""
+        """Wait for the exchange in flight and drop its result; call it before loading other parameters."""
         if self.lost is None:
             self.finish()
         for bucket in self._buckets or ():
-            bucket.drop()
-        self._loaded.clear()
-        if self._phase is Phase.UNDER_WAY:
+            bucket.transfer = None
+        self._to_resend.clear()
+        if self._phase is Phase.IN_FLIGHT:
             self._phase = Phase.READY
 
-    def loading(self) -> None:
-        """Weights are about to be loaded."""
-        if self.plan.method.restart is not None and not self._away:
-            self._loads.record(self._buckets or ())
-
-    def _after_loads(self) -> None:
-        """Resend what a checkpoint had in flight, and restart the method where weights were replaced."""
-        replaced, self._loads = self._loads.replaced(), Loads()
-        if not replaced and not self._loaded:
+    def _resume_after_load(self) -> None:
+        """Resend what a checkpoint had in flight, and restart the method for weights that were replaced."""
+        replaced, self._loads = [] if self._loads is None else self._loads.find_replaced(), None
+        if not replaced and not self._to_resend:
             return
         method = self.plan.method
-        with self._failing():
-            for number, bucket in enumerate(self._fitting()):
-                if number in self._loaded and self.plan.order is Order.ATC:
-                    self._begin(bucket, number, self.step)
-                if number in replaced and method.restart is not None:
-                    loaded, state = bucket.values(), self._memories.states[number]
-                    if bucket.begun is not None:  # completed, so that all workers count the same rounds
-                        bucket.combine(state, method.land)
+        with self._handle_peer_lost():
+            for index, bucket in enumerate(self._update_buckets()):
+                if index in self._to_resend and self.plan.order is Order.ATC:
+                    self._send_bucket(bucket, index, self.step)
+                if index in replaced and method.restart is not None:
+                    loaded, state = bucket.values(), self._states.states[index]
+                    if bucket.transfer is not None:  # complete it, so that all workers count the same rounds
+                        bucket.apply(bucket.transfer, state, method.land)
                         bucket.put(loaded)
                     method.restart(loaded, state)
 
-    def reloaded(self) -> None:
-        """Other weights were loaded: what is under way is of those before."""
-        if self._phase is Phase.UNDER_WAY:
-            self.discard()
+    # ---- which parameters are exchanged ----
 
-    def _fitting(self) -> Buckets:
-        """The buckets of what is to be exchanged now.
-
-        Workers agree when buckets are made and whenever parameters came or went (a new group, a frozen
-        layer), which they must do together; see :func:`renewed`.
-        """
-        params = get_trainable(self.optimizer)
-        if self._buckets is None or not self._buckets.fits(params):
+    def _update_buckets(self) -> Buckets:
+        """Return the buckets, rebuilt if parameters were added, frozen or changed (then collective)."""
+        current = [p for p in get_params(self.optimizer) if p.requires_grad]
+        buckets, checked = self._buckets, self._checked
+        unchanged = checked is not None and list(map(id, current)) == list(map(id, checked))
+        if buckets is None or not buckets.matches(
+            buckets.params if unchanged else get_trainable(self.optimizer)
+        ):
             self.apply_rules()
-            params = get_trainable(self.optimizer)
-            if self._buckets is not None:
-                self.discard()  # what travels for several steps belongs to the old buckets
-            self._buckets = renewed(params, self._buckets, self._equal, self._memories, self._wire)
-            self.mark_synchronized(params)
-        return self._buckets
+            if buckets is not None:
+                self.discard()  # a delayed exchange belongs to the old buckets
+            buckets = self._buckets = self._build_buckets(get_trainable(self.optimizer))
+            self.mark_synchronized(buckets.params)
+        self._checked = current
+        return buckets
+
+    def _build_buckets(self, params: list[Tensor]) -> Buckets:
+        """Return new buckets for these parameters. Collective.
+
+        Added parameters get worker 0's values and removed ones the mean, so that all workers keep one model.
+
+        Raises:
+            ParameterError, MismatchError: a parameter cannot be exchanged, or the workers disagree.
+        """
+        transport, old, states = self.transport, self._buckets, self._states
+        stack = len(transport.local) if len(transport.local) > 1 else 0
+        build_on_all_ranks(
+            transport,
+            partial(check_parameters, params, stack, self.describe_parameter, transport.shard_group),
+            lambda _: describe_parameters(params, self.describe_parameter),
+        )
+        kept = set(map(id, params))
+        for p in old.params if old is not None else ():
+            if id(p) not in kept:
+                consensus.average_(p, transport)
+        make_equal(transport, [p for p in params if id(p) not in self._synchronized])
+        if (old is not None and not states.stateless) or states.needs_average:
+            for p in params:  # the method's new state must start from equal weights
+                consensus.average_(p, transport)
+            states.clear()
+        with torch.inference_mode(False), torch.no_grad():
+            buckets = Buckets(params, stack, self.plan.bucket_mb, len(transport.shard_group))
+        # A method may refuse the shards of only one process.
+        build_on_all_ranks(transport, partial(states.prepare, buckets), lambda _: ())
+        return buckets
 
     def apply_rules(self) -> None:
-        """Let parameters and buffers know their rules, also those that a module has made since."""
+        """Assign the averaging rules to the model's parameters and buffers, including new ones."""
         if self.named is not None:
-            reshard(self._shared)  # or its parameters are not those of the optimizer
-            mark_trained(self.optimizer, self.named, self.plan.rules)
+            reshard(self._fsdp_modules)  # otherwise the model holds other tensors than the optimizer
+            assign_rules(self.optimizer, self.named, self.plan.rules)
 
-    # ---- the mean of all workers ----
+    def invalidate_parameters(self) -> None:
+        """Make the next step check again which parameters are exchanged and which stay local."""
+        self._checked = None
 
-    @torch.no_grad()
-    def distance(self) -> float:
-        """Consensus distance: root mean square over the workers of ``||x_i - mean||``. Collective."""
-        return 0.0 if self._alone else consensus.distance(self.buckets(), self.transport)
+    def mark_synchronized(self, params: list[Tensor]) -> None:
+        """Record that these parameters were made equal on all workers."""
+        self._synchronized.update((id(p), p) for p in params)
 
-    def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
-        """See :func:`hf_decentral.engine.averaged`. Collective."""
-        return consensus.averaged(model)
+    # ---- failures and signals ----
 
-    @torch.no_grad()
-    def average_parameters(self, model: nn.Module | None = None) -> None:
-        """Give every worker the mean of all, for good: parameters, and what else a model has. Collective."""
-        if self._alone:
-            return
-        with torch.inference_mode(False):
-            self.combine()
-            self.discard()
-            reshard(self._shared)
-            buckets = self._fitting()
-            for bucket in buckets:
-                bucket.put(self.transport.average_(bucket.values()))
-            if model is not None:
-                consensus.average_diverged(model, self.transport)
-            self._memories.begin_anew(buckets)
-            self._loads = Loads()
-
-    def buckets(self) -> Buckets:
-        """The buckets, with nothing on the wire."""
-        self.finish()
-        if self._buckets is not None and self._phase is Phase.UNDER_WAY:
-            return self._buckets
-        with torch.inference_mode(False), torch.no_grad():
-            return self._fitting()
-
-    @contextmanager
-    def suspend(self) -> Iterator[None]:
-        """While the parameters are not this worker's own, no step may be taken."""
-        before, self._away = self._away, True
-        try:
-            yield
-        finally:
-            self._away = before
-
-    # ---- who exchanges what, and until when ----
-
-    @property
-    def workers(self) -> int:
-        """Number of workers."""
-        return self.transport.workers
-
-    @property
-    def worker(self) -> int:
-        """Number of this worker (of the first one here)."""
-        return self.transport.local[0]
-
-    @property
-    def topology(self) -> Topology:
-        """Who averages with whom."""
-        return self.plan.topology
-
-    @property
-    def round(self) -> Round:
-        """The round that averages the present parameters."""
-        return self._schedule.peek(self.step)
-
-    @property
-    def sent_bytes(self) -> float:
-        """Bytes of parameters that this worker has sent so far."""
-        return self.transport.sent_bytes
-
-    @property
-    def waited_seconds(self) -> float:
-        """Seconds that this worker has stood still for its neighbours so far."""
-        return self.transport.waited_seconds
-
-    def _check_turn(self) -> None:
-        """See that the parameters are this worker's own, to be trained by this optimizer."""
-        if self._away:
+    def _check_can_step(self) -> None:
+        """Check that the model holds this worker's own parameters, and that this optimizer may train them."""
+        if self._suspended:
             raise ParameterError(
                 "step() was called inside averaged(model)",
-                "inside averaged() the model holds the consensus, which is put away at its end",
-                "leave the context before you train on",
+                "inside averaged() the model holds the mean of all workers, which is discarded on exit",
+                "leave the context before you continue training",
             )
-        self._check_not_given_up()
+        if self.gave_up is not None and not stopping.is_requested():
+            raise LaunchError(
+                f"step() was called on an optimizer whose exchanges a signal ended in step {self.gave_up}",
+                "expected the script to exit after a signal",
+                "start it again, and resume from the checkpoint",
+            )
         if self._retired:
             raise ParameterError(
                 "step() was called on an optimizer whose parameters another one trains by now",
@@ -384,92 +367,54 @@ class Gossip(Waiting):
                 "step the optimizer that was decentralized last, or give each its own parameters",
             )
 
-    def mark_synchronized(self, params: list[Tensor]) -> None:
-        """Remember which parameters the workers have agreed on and made equal."""
-        self._equal.update((id(p), p) for p in params)
-
     @property
-    def exchanged(self) -> list[Tensor]:
-        """The parameters that are exchanged here."""
-        if self._alone:
-            return []
-        return get_trainable(self.optimizer) if self._buckets is None else self._buckets.params
+    def may_give_up(self) -> bool:
+        """Whether the weights survive a failed exchange. On a GPU the next kernels are already queued."""
+        on_cpu = all(bucket.x.is_cpu for bucket in self._buckets or ())
+        return on_cpu and self._can_stop_early and isinstance(self.transport, Processes)
 
-    def owns(self, params: set[int]) -> bool:
-        """True where one of these parameters (by ``id``) is exchanged here."""
-        return any(id(p) in params for p in self.exchanged)
+    def give_up(self) -> None:
+        """Drop the exchanges in flight, and start no new ones."""
+        self.gave_up = self.step if self.gave_up is None else self.gave_up
+        for bucket in self._buckets or ():
+            bucket.transfer = None
 
-    def retire(self) -> None:
-        """Another optimizer trains these parameters from now on."""
-        self.discard()
-        self._retired = True
-        consensus.forget(self)
+    @contextmanager
+    def _handle_peer_lost(self) -> Iterator[None]:
+        """Record a failed exchange, so that later waits raise it at once; after a signal, give up instead."""
+        if self.lost is not None:
+            raise self.lost
+        try:
+            yield
+        except PeerLost as error:
+            if not (stopping.is_requested() and self.may_give_up):
+                self.lost = error
+                raise
+            self.give_up()
 
-    def remove(self) -> None:
-        """Make the optimizer an ordinary one again, which averages with nobody.
+    def _prepare_wait(self, due: Sequence[Bucket]) -> None:
+        """Send all held rounds. If a signal may have to interrupt the wait for ``due``, do that wait now."""
+        transfers = [bucket.transfer for bucket in due if bucket.transfer is not None]
 
-        What is under way is still brought into the parameters, unless it travels for several steps. Call
-        :meth:`average_parameters` before, on every worker, if all shall go on from the mean.
-        """
-        if self.lost is None:
-            self.combine()
-            self.discard()
-        self._remove_hooks()
-        delattr(self.optimizer, HANDLE)
-        consensus.forget(self)
+        def wait() -> None:
+            for transfer in transfers:
+                transfer.wait()
 
-    # ---- checkpoints ----
+        with self._handle_peer_lost():
+            for transfer in self.transfers.values():
+                transfer.release()
+            if stopping.probe is not None and transfers and self.may_give_up:
+                self.waiting_since = time.monotonic()
+                try:  # in the background, since nothing wakes a thread that waits inside gloo
+                    cast(Processes, self.transport).run_in_background(wait, due[0].x)()
+                finally:
+                    self.waiting_since = None
 
-    def state_dict(self) -> dict[str, Any]:
-        """What a checkpoint must hold for the rounds to go on where they were; read on one worker alone."""
-        combined = self._phase is Phase.COMBINED
-        under_way = dict(self._loaded)
-        # Inside averaged() the checkpoint is one of the mean, of which nothing is under way.
-        for number, bucket in enumerate((not self._away and self._buckets) or ()):
-            # The parameters are in every checkpoint: what was sent need not be, as long as it is the same.
-            if bucket.begun is not None and (self.plan.late_by or bucket.written()):
-                under_way[number] = {"begun": bucket.begun, "sent": bucket.x}
-        return {
-            "step": self.step,
-            "combined": combined,
-            "schedule": self._schedule.state_dict(self.step, combined),
-            "topology": self.plan.topology.name,
-            "averaging": self.plan.averaging,
-            "bucket_mb": self.plan.bucket_mb,
-            "delay": self.plan.delay,
-            "states": self._memories.state_dict()
-            if self.gave_up is None
-            else None,  # neighbours may disagree
-            "under_way": under_way,
-            "skipped": self.skipped,
-            **({"replaced": replaced} if (replaced := self._loads.replaced()) else {}),
-        }
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on where :meth:`state_dict` was taken: the round is begun again at the next step.
-
-        Raises:
-            MismatchError: it was taken with other settings.
-        """
-        plan, states = self.plan, state.get("states") or ()
-        under_way = state.get("under_way", {})
-        for name, matters in (
-            ("averaging", True),
-            ("bucket_mb", any(states) or under_way),  # what is remembered belongs to the buckets that it had
-            ("delay", under_way),
-        ):
-            before, now = state.get(name, getattr(plan, name)), getattr(plan, name)
-            if matters and before != now and str(before).replace(" ", "") != str(now).replace(" ", ""):
-                raise wrong_checkpoint(f"{name} {before!r}", f"{name} {now!r}")
-        self.discard()
-        self.step = int(state.get("step", 0))
-        self.skipped = int(state.get("skipped", 0))
-        self._loaded = {int(k): {**saved, "sent": saved["sent"].clone()} for k, saved in under_way.items()}
-        self._loads = Loads(list(state.get("replaced", ())))
-        self._schedule.load_state_dict(state.get("schedule", {}))
-        self._memories.load_state_dict(state.get("states"))
-        if self._memories.anew:
-            self._buckets = None  # new ones begin from the mean of all
-        elif self._buckets is not None:
-            self._memories.fit(self._buckets)
-        self._phase = Phase.COMBINED if state.get("combined") else Phase.READY
+def assign_rules(optimizer: Optimizer, model: nn.Module | None, given: Sequence[rules.Rule]) -> None:
+    """Mark each parameter with its averaging rule, except those that only other optimizers train."""
+    own = get_params(optimizer)
+    trained = [set(map(id, get_params(handle.optimizer))) for handle in registry.list_handles()]
+    others = [params for params in trained if params.isdisjoint(map(id, own))]
+    rules.apply_rules(model, own, given, set().union(*others))
+    registry.notify_rules_changed()

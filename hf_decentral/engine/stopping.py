@@ -5,24 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-_is_signalled: Callable[[], bool] | None = None
+probe: Callable[[], bool] | None = None
+"""Says whether this process knows of a signal; None if no signal would stop it with a checkpoint."""
+
 _saving = False
 
 
 def set_signal_probe(is_signalled: Callable[[], bool] | None) -> None:
     """Set the function that says whether this process knows of a signal; None removes it."""
-    global _is_signalled
-    _is_signalled = is_signalled
-
-
-def is_watched() -> bool:
-    """Return whether a signal would stop this process with a checkpoint."""
-    return _is_signalled is not None
+    global probe
+    probe = is_signalled
 
 
 def is_requested() -> bool:
     """Return whether this process knows of a signal. Others may not know yet, and more steps may follow."""
-    return _is_signalled is not None and _is_signalled()
+    return probe is not None and probe()
 
 
 def is_saving() -> bool:
@@ -32,7 +29,7 @@ def is_saving() -> bool:
 
 @contextmanager
 def final_save() -> Iterator[None]:
-    """Make :func:`is_saving` true."""
+    """Return a context for the last checkpoint after a signal, in which :func:`is_saving` is true."""
     global _saving
     _saving = True
     try:

@@ -14,18 +14,18 @@ from torch.optim import Optimizer
 
 from hf_decentral import topology
 from hf_decentral.codecs.formats import for_gossip
-from hf_decentral.engine import consensus
+from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import gossip
 from hf_decentral.engine.gossip_handler import GossipHandler
 from hf_decentral.engine.gradient_handler import AllReduceHandler
+from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.handler import SyncConfig
-from hf_decentral.engine.step import Gossip
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
 
 
 class SwitchHandler(GossipHandler, AllReduceHandler):
-    """Each optimizer gossips for ``begins`` of its own steps, then gets the mean weights and moments.
+    """Lets each optimizer gossip for ``begins`` steps, then averages weights and moments and uses All-Reduce.
 
     All gradients are reduced as soon as the first optimizer gets there, since optimizers share DDP's buckets,
     the loss scale and the clipping norm. ``options`` name the topology before the switch.
@@ -33,7 +33,7 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
 
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]], begins: int) -> None:
         super().__init__(config, options)
-        self._begins = begins
+        self._switch_step = begins
         self._active: weakref.WeakSet[Gossip] = weakref.WeakSet()
         self._scale_is_shared = False
 
@@ -42,10 +42,10 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
         model.broadcast_buffers = False  # a gossiping worker waits for nobody in a forward pass
         super().prepare_ddp(model)
 
-    def _gate(self, model: DistributedDataParallel) -> Callable[[], bool]:
-        begins, active, params = self._begins, self._active, {id(p) for p in model.parameters()}
+    def _make_reduce_condition(self, model: DistributedDataParallel) -> Callable[[], bool]:
+        begins, active, params = self._switch_step, self._active, {id(p) for p in model.parameters()}
         return lambda: any(
-            h.step >= begins and (h in active or h.owns(params)) for h in consensus.list_handles()
+            h.step >= begins and (h in active or h.owns(params)) for h in registry.list_handles()
         )
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
@@ -55,14 +55,14 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
 
     def _decentralize(self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]) -> None:
         hosts = self.hosts()
-        rounds = build_gossip_phase(options["topology"], self._begins, self.config.workers, hosts)
+        rounds = build_gossip_phase(options["topology"], self._switch_step, self.config.workers, hosts)
         phase = {"topology": rounds, "hosts": hosts, "averaging": for_gossip(options["averaging"])}
         super()._decentralize(optimizer, model, options | phase)
-        average_at_step(self._begins, optimizer, model)
+        average_at_step(self._switch_step, optimizer, model)
 
     @_disable_dynamo
     def _count(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if gossip(optimizer).step > self._begins:
+        if gossip(optimizer).step > self._switch_step:
             super()._count(optimizer, args, kwargs)
 
     def reset(self) -> None:
@@ -80,7 +80,7 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
 
     def in_sync(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer has switched."""
-        return super().in_sync(optimizer) or gossip(optimizer).step >= self._begins
+        return super().in_sync(optimizer) or gossip(optimizer).step >= self._switch_step
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
         """Restore the residuals. The checkpoint may be from before the switch."""

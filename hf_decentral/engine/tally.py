@@ -14,15 +14,14 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.engine.bucket import to_local
-from hf_decentral.engine.gradients import get_trainable
+from hf_decentral.engine.parameters import get_trainable, to_local
 from hf_decentral.transport.link_test import Link
 
 _RECENT_STEPS = 256
 
 
 class Counters(NamedTuple):
-    """What a handler knows after a step.
+    """A handler's traffic and waiting time so far, read after each step.
 
     Attributes:
         sent_bytes: to the remote workers, so far.
@@ -52,7 +51,7 @@ class Totals:
 
 @dataclass
 class Faults:
-    """What a run with a lighthouse has survived, as one host saw it."""
+    """The host losses, joins and pauses of a run with a lighthouse, as one host saw them."""
 
     lost_hosts: int = 0
     joined_hosts: int = 0
@@ -61,7 +60,7 @@ class Faults:
 
 
 class Tally:
-    """Reads a handler's counters after each step. It communicates with nobody, and outlives the handler.
+    """Accumulates a handler's counters after each step. It never communicates, and outlives the handler.
 
     Attributes:
         remote: the workers whose traffic counts; None until a report begins, and nothing is counted.
@@ -82,7 +81,7 @@ class Tally:
     def restart(self) -> None:
         """Forget all steps so far."""
         self._totals, self._ddp_bytes, self._stepping = Totals(), 0.0, False
-        self._leader = 0
+        self._first_optimizer_id = 0
         self._last: tuple[float, Counters] | None = None
         self._computing: deque[float] = deque(maxlen=_RECENT_STEPS)
 
@@ -105,8 +104,8 @@ class Tally:
                 self._ddp_bytes += counters.ddp_share * sum(
                     to_local(p).nbytes for p in get_trainable(optimizer)
                 )
-                self._leader = self._leader or id(optimizer)
-                if self._leader == id(optimizer):
+                self._first_optimizer_id = self._first_optimizer_id or id(optimizer)
+                if self._first_optimizer_id == id(optimizer):
                     self._add_step(time.perf_counter(), counters)
 
         return [optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)]

@@ -1,9 +1,17 @@
-"""How the numbers of a round travel: between processes, or inside one."""
+"""Send the tensors of a round: between processes, or among the workers inside one process."""
 
 from __future__ import annotations
 
-from hf_decentral.transport.memory import Memory
+from typing import TYPE_CHECKING
+
+from hf_decentral._later import later
+from hf_decentral.transport.exchange import Pending
 from hf_decentral.transport.processes import Processes, find_hosts
-from hf_decentral.transport.wire import Pending, Send, Transport
+from hf_decentral.transport.wire import Send, Transport
+
+if TYPE_CHECKING:
+    from hf_decentral.transport.memory import Memory
 
 __all__ = ["Memory", "Pending", "Processes", "Send", "Transport", "find_hosts"]
+
+__getattr__ = later(__name__, {"Memory": "memory"})  # for the simulator and for a single worker

@@ -1,4 +1,4 @@
-"""Where work runs behind the computing: one thread for a process, or one stream for an accelerator."""
+"""Run work overlapped with compute: on a thread for CPU tensors, on a side stream for CUDA tensors."""
 
 from __future__ import annotations
 
@@ -18,25 +18,26 @@ _CLOSE_SECONDS = 1.0
 
 
 class Background:
-    """One thread that does what it is given in order. It is a daemon: a process that ends on an error must
-    not stay until the deadline of a wait."""
+    """A thread that runs jobs in order.
+
+    It is a daemon, so that a process that ends with an error does not stay until a wait's deadline.
+    """
 
     def __init__(self) -> None:
         self._queue: _Jobs = SimpleQueue()
         self._thread: threading.Thread | None = None
 
     def begin(self, work: Callable[[], T]) -> Callable[..., T]:
-        """Queue some work; the returned function waits for its result or raises its error, and takes the
-        seconds of the longest wait, as :meth:`Future.result` does.
+        """Queue a job, and return a function that waits for it like :meth:`Future.result`.
 
-        Work that is begun by work of this thread is done at once, since nothing queued after it could be.
+        A job that this thread itself submits runs at once, since waiting for it in the queue would deadlock.
         """
         if threading.current_thread() is self._thread:
             result = work()
             return lambda timeout=None: result
         if self._thread is None:
             self._thread = threading.Thread(
-                target=_run, args=(self._queue,), name="hf_decentral exchange", daemon=True
+                target=_run_jobs, args=(self._queue,), name="hf_decentral exchange", daemon=True
             )
             # Not at exit, where the last exchanges still need the thread.
             weakref.finalize(self, self._queue.put, None).atexit = False
@@ -46,14 +47,15 @@ class Background:
         return future.result
 
     def close(self) -> None:
-        """End the thread after the queued work, as garbage collection does. Later work starts a new one."""
+        """Stop the thread after the queued jobs; garbage collection does too. A later job starts a new
+        one."""
         self._queue.put(None)
         thread, self._thread, self._queue = self._thread, None, SimpleQueue()
         if thread is not None and thread is not threading.current_thread():
             thread.join(_CLOSE_SECONDS)  # it may be waiting for a lost worker
 
 
-def _run(queue: _Jobs) -> None:
+def _run_jobs(queue: _Jobs) -> None:
     while (job := queue.get()) is not None:
         future, work = job
         try:
@@ -80,13 +82,13 @@ def on_gossip_stream() -> bool:
 
 
 def on_stream(work: Callable[[], T], lane: int | None = None) -> Callable[[], T]:
-    """Queue the kernels and NCCL calls of some work on a side stream, after those of the current stream.
+    """Queue a function's kernels and NCCL calls on a side stream, after those of the current stream.
 
     Args:
         lane: each number has its own stream; None is gossip's.
 
     Returns:
-        A function that makes its caller's stream wait for the work and returns the result. The host goes on.
+        A function that makes its caller's stream wait for the work and returns the result.
     """
     stream = _stream(torch.cuda.current_device(), lane)
     stream.wait_stream(torch.cuda.current_stream())
@@ -96,7 +98,7 @@ def on_stream(work: Callable[[], T], lane: int | None = None) -> Callable[[], T]
         done.record(stream)
 
     def wait() -> T:
-        torch.cuda.current_stream().wait_event(done)  # not for what was queued behind it since
+        torch.cuda.current_stream().wait_event(done)  # not for work that was queued later
         return result
 
     return wait

@@ -1,8 +1,8 @@
-"""Runs reductions that are written as generators of collectives: on process groups, or in one process.
+"""Run reductions that are written as generators of collectives: on process groups, or in one process.
 
 A reduction yields an :class:`Exchange` and is sent what arrived, so it reads from top to bottom although many
 are in flight. The code between two exchanges is a stage, and each stage has a lane: a thread for CPU tensors,
-a stream for CUDA tensors. While one piece is on the wire, the next is encoded and the one before is decoded.
+a stream for CUDA tensors. While one chunk is in flight, the next is encoded and the one before is decoded.
 """
 
 from __future__ import annotations
@@ -23,14 +23,15 @@ from hf_decentral.errors import PeerLost
 from hf_decentral.topology.base import Hosts, group_by_host
 from hf_decentral.transport.background import Background, on_stream
 from hf_decentral.transport.exchange import Waiter
+from hf_decentral.transport.layout import ShardLayout, destroy_group, new_own_group
 from hf_decentral.transport.lost import Notes
-from hf_decentral.transport.parts import Parts, destroy_group, own_group
 
 _serial = count()
 
 
 class Hop(Enum):
-    """A collective. Each has its own process group, so its calls are in the same order on all workers.
+    """One kind of collective in a reduction. Each has its own process group, so all workers call it in the
+    same order.
 
     A scatter sends the ``k``-th part of a tensor to member ``k``; a gather sends all of it to everybody. Both
     return what arrived, joined along the first axis in the order of the senders.
@@ -57,7 +58,7 @@ Steps = Generator[Exchange, Tensor, None]
 
 
 class Position(NamedTuple):
-    """Where a worker stands: on which of the hosts, and which of that host's workers it is."""
+    """A worker's host and the number of hosts; its index in that host and the number of workers there."""
 
     host: int
     hosts: int
@@ -72,7 +73,7 @@ class _InFlight(NamedTuple):
 
 
 class Pipeline:
-    """Runs reductions on the process groups that it is given, behind the computing.
+    """Runs reductions on the given process groups, overlapped with compute.
 
     Args:
         groups: one for each hop that the reductions use; :meth:`close` destroys them.
@@ -80,7 +81,7 @@ class Pipeline:
         peers: the other workers.
 
     Attributes:
-        position: of this worker.
+        position: this worker's host, and its place in that host.
         partners: the workers that get ``sent_bytes``, in equal parts.
     """
 
@@ -95,18 +96,22 @@ class Pipeline:
         self._lost: PeerLost | None = None
 
     @classmethod
-    def open(cls, parts: Parts, hosts: Hosts, timeout: timedelta | None) -> Pipeline:
+    def open(cls, layout: ShardLayout, hosts: Hosts, timeout: timedelta | None) -> Pipeline:
         """Return a pipeline on new groups of the default world. Collective."""
-        workers, me = len(parts.workers), parts.ranks[parts.part].index(dist.get_rank())
+        workers, me = len(layout.workers), layout.ranks[layout.shard].index(dist.get_rank())
         machines = group_by_host(workers, hosts)
         if len(set(map(len, machines))) > 1:
             machines = group_by_host(workers, None)
-        groups = {hop: parts.group(zip(*machines, strict=True), timeout) for hop in (Hop.SCATTER, Hop.GATHER)}
+        groups = {
+            hop: layout.new_group(zip(*machines, strict=True), timeout) for hop in (Hop.SCATTER, Hop.GATHER)
+        }
         if len(machines) < workers:
-            groups |= {hop: parts.group(machines, timeout) for hop in (Hop.SCATTER_INSIDE, Hop.GATHER_INSIDE)}
-        if len(parts.ranks) > 1:
-            groups[Hop.GATHER_SHARDS] = own_group(parts.workers, timeout)
-        notes = Notes(me, f"gradients{next(_serial)}.{parts.part}")
+            groups |= {
+                hop: layout.new_group(machines, timeout) for hop in (Hop.SCATTER_INSIDE, Hop.GATHER_INSIDE)
+            }
+        if len(layout.ranks) > 1:
+            groups[Hop.GATHER_SHARDS] = new_own_group(layout.workers, timeout)
+        notes = Notes(me, f"gradients{next(_serial)}.{layout.shard}")
         seconds = (timeout or dist.constants.default_pg_timeout).total_seconds()
         waiter = Waiter(notes, seconds, timed=False)  # the groups have the deadline
         pipeline = cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me))
@@ -121,7 +126,7 @@ class Pipeline:
 
     @property
     def waited_seconds(self) -> float:
-        """Seconds that the computing has waited for reductions."""
+        """Seconds that compute has waited for reductions."""
         return self._waiter.seconds
 
     def connect(self, like: Tensor) -> None:
@@ -137,7 +142,7 @@ class Pipeline:
         """Start a reduction of tensors on the device of ``like``; all workers submit in the same order."""
         previous: Callable[..., _InFlight | None] | None = None
         for lane, thread in enumerate(self._threads):
-            stage = partial(self._advance, steps, previous)
+            stage = partial(self._run_stage, steps, previous)
             previous = done = on_stream(stage, lane) if like.is_cuda else thread.begin(stage)
         if like.is_cuda:
             self._pending.append(partial(self._waiter.join_stream, done))
@@ -155,10 +160,10 @@ class Pipeline:
             done()
 
     def gather_shards(self, tensor: Tensor) -> Tensor:
-        """Return a small tensor of each process of this worker, joined. Collective."""
+        """Return a small tensor from each process of this worker, concatenated. Collective."""
         if Hop.GATHER_SHARDS not in self._groups:
             return tensor
-        return self._finish(self._start(Exchange(Hop.GATHER_SHARDS, tensor)))
+        return self._wait_for(self._start(Exchange(Hop.GATHER_SHARDS, tensor)))
 
     def broadcast_(self, tensor: Tensor) -> None:
         """Overwrite a tensor with the first worker's. Collective."""
@@ -178,13 +183,13 @@ class Pipeline:
             destroy_group(self._groups.popitem()[1])
 
     @torch.no_grad()
-    def _advance(self, steps: Steps, previous: Callable[[], _InFlight | None] | None) -> _InFlight | None:
+    def _run_stage(self, steps: Steps, previous: Callable[[], _InFlight | None] | None) -> _InFlight | None:
         """Run the next stage, and start the exchange that it asks for."""
-        if self._lost is not None:  # or each queued piece would wait for a deadline of its own
+        if self._lost is not None:  # or each queued chunk would wait for a deadline of its own
             raise self._lost
         try:
             flight = previous() if previous else None
-            return self._start(steps.send(self._finish(flight)) if flight else next(steps))
+            return self._start(steps.send(self._wait_for(flight)) if flight else next(steps))
         except StopIteration:
             return None
         except PeerLost as error:
@@ -203,7 +208,7 @@ class Pipeline:
         self._sent[hop] += received.nbytes // members * (members - 1)
         return _InFlight(exchange._replace(tensor=tensor), received, work)
 
-    def _finish(self, flight: _InFlight) -> Tensor:
+    def _wait_for(self, flight: _InFlight) -> Tensor:
         self._waiter.wait([(self._peers, flight.work)], -1)
         if flight.received.is_cuda:  # they were allocated on the stream before, which must not reuse them yet
             for tensor in (flight.received, flight.exchange.tensor, *flight.exchange.kept):

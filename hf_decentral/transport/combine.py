@@ -1,9 +1,9 @@
-"""Where the parameters of a worker and of those whom it hears are summed.
+"""Compute the weighted sum of a worker's parameters and those that it has received.
 
-The terms come in the order of their senders, so that a run inside one process and a run on several agree to
-the last bit wherever workers talk in pairs (a mean over three and more is one collective, which sums in an
-order of its own). Products and sums are rounded one after the other: no fused multiply-add, whose use by a
-kernel may depend on the position of an element.
+Terms are summed in the order of their senders, so that a run inside one process and a run on several agree
+bitwise wherever workers exchange in pairs (a mean over three or more is one collective, with its own order).
+Products and sums are rounded separately: a kernel's use of fused multiply-add may depend on an element's
+position.
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs.base import Codec
+from hf_decentral.transport.wire import Send
 
 HALF = (torch.float16, torch.bfloat16)
 _CHUNK = 1 << 18  # elements; two float32 chunks of this size stay in a processor's second-level cache
 
 
 class Combiner:
-    """Weighted sums of vectors of equal length; on a CPU without an allocation after the first call."""
+    """Computes weighted sums of equally long vectors; on a CPU it allocates only in the first call."""
 
     def __init__(self) -> None:
-        # For each thread: one may sum shards while another sums pairs.
+        # Per thread: one may sum shards while another sums pairs.
         self._scratch: dict[tuple[int, torch.device], tuple[Tensor, Tensor]] = {}
 
     def __call__(self, terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) -> Tensor:
@@ -33,21 +34,23 @@ class Combiner:
 
         Args:
             terms: vectors ``[P]`` in ascending order of their senders. Those that are not ``out`` serve as
-                scratch space and hold nothing of use afterwards.
+                scratch space, and are overwritten.
             out: ``[P]``, either one of the terms or other memory.
         """
         if out.dtype in HALF:
-            return (self._in_float32 if out.is_cpu else self._in_float32_whole)(terms, weights, out)
+            return (self._sum_in_float32_chunks if out.is_cpu else self._sum_in_float32)(terms, weights, out)
         if out.device.type != "cpu" or out.numel() <= _CHUNK:
-            return _weighted(terms, weights, out)
-        # The product finds in the cache what the sum has left there: a quarter less time than in two passes
+            return _sum_weighted(terms, weights, out)
+        # Chunks keep the sum in the cache for the product: a quarter less time than two whole passes
         # (a lerp takes a third less, but rounds differently on the two sides of a pair).
         whole = next((k for k, term in enumerate(terms) if term is out), None)
         for spans in zip(*(torch.split(vector, _CHUNK) for vector in (*terms, out)), strict=True):
-            _weighted(spans[:-1], weights, spans[-1] if whole is None else spans[whole])
+            _sum_weighted(spans[:-1], weights, spans[-1] if whole is None else spans[whole])
         return out
 
-    def _in_float32(self, terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) -> Tensor:
+    def _sum_in_float32_chunks(
+        self, terms: Sequence[Tensor], weights: Sequence[float], out: Tensor
+    ) -> Tensor:
         # In bfloat16 x + x + x is rounded, so three equal workers would drift away from their own value.
         key = (threading.get_ident(), out.device)
         if key not in self._scratch:
@@ -66,20 +69,20 @@ class Combiner:
         return out
 
     @staticmethod
-    def _in_float32_whole(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) -> Tensor:
-        """One kernel a term: an accelerator converts as it reads, and rounds every element the same way."""
-        total = _zero(out.device)
+    def _sum_in_float32(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) -> Tensor:
+        """Sum with one kernel per term: an accelerator converts on reading, and rounds all elements alike."""
+        total = _get_zero(out.device)
         for k, (term, weight) in enumerate(zip(terms[:-1], weights, strict=False)):
             total = torch.add(total, term, alpha=weight, out=total if k else None)
         return torch.add(total, terms[-1], alpha=weights[-1], out=out)
 
 
 @cache
-def _zero(device: torch.device) -> Tensor:
+def _get_zero(device: torch.device) -> Tensor:
     return torch.zeros(1, dtype=torch.float32, device="cpu").to(device)  # blocks, so any stream may read it
 
 
-def _weighted(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) -> Tensor:
+def _sum_weighted(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) -> Tensor:
     if len(set(weights)) == 1:
         return _sum_in_order(terms, out).mul_(weights[0])
     for term, weight in zip(terms, weights, strict=True):
@@ -87,16 +90,16 @@ def _weighted(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) ->
     return _sum_in_order(terms, out)
 
 
-def decoded_sum(codes: Sequence[Tensor], weights: Sequence[float], codec: Codec, out: Tensor) -> Tensor:
-    """Write ``sum_k weights[k] * decode(codes[k])`` to ``out``, ``[P]``."""
+def decoded_sum(messages: Sequence[Tensor], weights: Sequence[float], codec: Codec, out: Tensor) -> Tensor:
+    """Write ``sum_k weights[k] * decode(messages[k])`` to ``out``, ``[P]``."""
     out.zero_()
-    for code, weight in zip(codes, weights, strict=True):
-        codec.add_(out, code, weight)
+    for message, weight in zip(messages, weights, strict=True):
+        codec.add_(out, message, weight)
     return out
 
 
 def _sum_in_order(terms: Sequence[Tensor], out: Tensor) -> Tensor:
-    """``((t0 + t1) + t2) + ...``; a sum of two does not depend on which of them holds the result."""
+    """Write ``((t0 + t1) + t2) + ...`` to ``out``, with the same rounding whichever term ``out`` is."""
     own = next((k for k, term in enumerate(terms) if term is out), None)
     if own is None:
         out.copy_(terms[0])
@@ -107,4 +110,37 @@ def _sum_in_order(terms: Sequence[Tensor], out: Tensor) -> Tensor:
         out.add_(terms[0])
     for term in terms[own + 1 :]:
         out.add_(term)
+    return out
+
+
+def copy_own_payload(request: Send) -> Tensor:
+    """Return a request's result for a worker without neighbours: its own payload, decoded if necessary."""
+    payload, into, codec = request.payload, request.into, request.codec
+    if codec is not None and into is not None:
+        decoded_sum([payload[0]], [1.0], codec.against(payload[0], 0), into[0])
+        return into
+    return payload if into is None or into is payload else into.copy_(payload)
+
+
+def divide_sum(request: Send, total: Tensor, workers: int) -> Tensor:
+    """Return a group's mean, from the sum that its All-Reduce produced."""
+    return torch.mul(total, 1.0 / workers, out=total if request.into is None else request.into)
+
+
+def sum_received(request: Send, terms: Sequence[tuple[Tensor, float]], combine: Combiner) -> Tensor:
+    """Return a request's result from ``terms``: the received vectors and the own one, each with its
+    weight."""
+    payload, into, codec = request.payload, request.into, request.codec
+    vectors, weights = [vector for vector, _ in terms], [weight for _, weight in terms]
+    if codec is not None and into is not None:
+        decoded_sum(vectors, weights, codec.against(payload[0], 0), into[0])
+        return into
+    if into is payload:
+        own = next((v for v in vectors if v.data_ptr() == payload.data_ptr()), payload[0])
+        combine(vectors, weights, own)
+        return payload
+    # The payload must survive: its part of the sum is taken from a copy.
+    copies = [v.clone() if v.data_ptr() == payload.data_ptr() else v for v in vectors]
+    out = torch.empty_like(payload) if into is None else into
+    combine(copies, weights, out[0])
     return out

@@ -1,4 +1,4 @@
-"""Exchanges under way between processes: what is waited for, and what is done when it has arrived."""
+"""Wait for exchanges in flight, with a deadline and with errors that name the lost worker."""
 
 from __future__ import annotations
 
@@ -13,28 +13,54 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from queue import Empty, SimpleQueue
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 from torch.autograd.profiler import record_function
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.transport.combine import Combiner, decoded_sum
+from hf_decentral.rounds import Round
 from hf_decentral.transport.lost import Notes, describe_cause, is_connection_error
-from hf_decentral.transport.wire import Send, T
 
+T = TypeVar("T")
 Waits = Sequence[tuple[tuple[int, ...], Any]]
-"""What to wait for: the workers on the other side, and the handle of torch.distributed."""
+"""Pairs of the peers of an operation and its torch.distributed work handle."""
 
-_SLICE_SECONDS = 0.25
-_LONG_SECONDS = 10.0  # a wait of which the others shall know
+_POLL_SECONDS = 0.25
+_LONG_WAIT_SECONDS = 10.0  # longer waits are reported to the other workers
+
+
+class Pending:
+    """An exchange in flight.
+
+    Args:
+        round: the round that it belongs to.
+        arrive: waits until all messages have arrived.
+        answer: then returns the weighted sums.
+    """
+
+    def __init__(self, round: Round, arrive: Callable[[], None], answer: Callable[[], Tensor]) -> None:
+        self.round, self._arrive, self._answer = round, arrive, answer
+
+    def settle(self) -> None:
+        """Wait until everything is sent and received; the payload may be written afterwards.
+
+        Raises:
+            PeerLost: a worker sent nothing within the deadline, or its connection broke.
+        """
+        self._arrive()
+
+    def result(self) -> Tensor:
+        """Wait for the messages, and return the weighted sums, ``[W, P]``."""
+        self._arrive()
+        return self._answer()
 
 
 class Waiter:
-    """Waits with a deadline, counts the seconds, and names the worker that did not come.
+    """Waits for operations with a deadline, counts the time, and names the worker that did not answer.
 
-    A thread looks on, and leaves a note of a wait that lasts long; a healthy step sends none.
+    A watcher thread reports long waits to the other workers; a healthy step reports nothing.
     """
 
     def __init__(self, notes: Notes, deadline_seconds: float, timed: bool) -> None:
@@ -45,15 +71,17 @@ class Waiter:
         self._stalls: deque[tuple[Any, Any]] = deque()  # CUDA events before and after a wait
         self._owner = threading.get_ident()
         self._process = os.getpid()
-        self._until = math.inf
-        self._present: dict[int, tuple[float, int, tuple[int, ...]]] = {}  # by thread: since when, for what
-        self._long_seconds = min(_LONG_SECONDS, deadline_seconds / 4)
+        self._end_time = math.inf
+        self._active_waits: dict[
+            int, tuple[float, int, tuple[int, ...]]
+        ] = {}  # by thread: start, round, peers
+        self._long_seconds = min(_LONG_WAIT_SECONDS, deadline_seconds / 4)
         every = min(1.0, self._long_seconds)
         # Not an Event: garbage collection could set it in the thread that holds its lock, and deadlock.
         self._closed: SimpleQueue[None] = SimpleQueue()
         weakref.finalize(self, self._closed.put, None).atexit = False
         self._watcher = threading.Thread(
-            target=_look_on,
+            target=_watch_waits,
             args=(weakref.ref(self), every, self._closed),
             name="hf_decentral waits",
             daemon=True,
@@ -67,39 +95,40 @@ class Waiter:
         return self._seconds
 
     def close(self) -> None:
-        """End the thread, as garbage collection does."""
+        """Stop the watcher thread; garbage collection does that too."""
         self._closed.put(None)
         self._watcher.join(self._long_seconds)
 
-    def tell(self) -> None:
-        """Leave a note of the longest present wait, if it is long."""
-        began, round, peers = min(list(self._present.values()), default=(math.inf, -1, ()))
+    def report_long_wait(self) -> None:
+        """Tell the other workers about the oldest active wait, if it is long."""
+        began, round, peers = min(list(self._active_waits.values()), default=(math.inf, -1, ()))
         if time.perf_counter() - began > self._long_seconds:
-            self._notes.waits(round, peers)
+            self._notes.post_waiting(round, peers)
 
     def wait(self, waits: Waits, round: int, nccl: bool = False) -> None:
         """Wait for all handles, in order. NCCL's get no timeout, which would block the host."""
         for peers, work in waits:
             with record_function("hf_decentral: wait"), self.translate_errors(peers, round):
                 if self._timed and not nccl:
-                    work.wait(timedelta(seconds=min(self._deadline_seconds, self._left())))
+                    work.wait(timedelta(seconds=min(self._deadline_seconds, self._get_seconds_left())))
                 else:
                     work.wait()
 
     def join(self, result: Callable[..., T], others: tuple[int, ...]) -> T:
-        """The result of work behind the computing, which has deadlines of its own: only a hurry counts."""
-        self._refuse_fork()
+        """Wait for background work and return its result. The work has its own deadline; only a shortened
+        one applies here."""
+        self._check_not_forked()
         began = time.perf_counter()
         try:
-            while self._left() > _SLICE_SECONDS:  # another thread may call hurry()
+            while self._get_seconds_left() > _POLL_SECONDS:  # another thread may shorten the deadline
                 with suppress(FutureTimeout):
-                    return result(_SLICE_SECONDS)
-            return result(self._left())
+                    return result(_POLL_SECONDS)
+            return result(self._get_seconds_left())
         except FutureTimeout as error:
-            _, round, peers = min(list(self._present.values()), default=(began, -1, others))
+            _, round, peers = min(list(self._active_waits.values()), default=(began, -1, others))
             raise self._notes.explain(peers, round, "this process ends") from error
         finally:
-            self.stood(began)
+            self._add_wait_time(began)
 
     def join_stream(self, wait: Callable[[], T]) -> T:
         """Call a function that makes the current CUDA stream wait, and time that wait on the GPU."""
@@ -117,14 +146,14 @@ class Waiter:
             self._seconds += before.elapsed_time(after) / 1000
 
     def shorten_deadline(self, seconds: float) -> None:
-        """See :meth:`Transport.shorten_deadline`."""
-        self._until = time.perf_counter() + seconds
+        """Make all waits fail ``seconds`` from now."""
+        self._end_time = time.perf_counter() + seconds
 
-    def _left(self) -> float:
-        return max(0.001, self._until - time.perf_counter())  # gloo takes 0 for no deadline at all
+    def _get_seconds_left(self) -> float:
+        return max(0.001, self._end_time - time.perf_counter())  # gloo takes 0 for no deadline at all
 
-    def _refuse_fork(self) -> None:
-        # The threads that carry the messages are not in the child, and the connections are the parent's.
+    def _check_not_forked(self) -> None:
+        # The threads that send the messages are not in the child, and the connections are the parent's.
         if os.getpid() != self._process:
             raise LaunchError(
                 f"this process is a fork of process {self._process} and asked for an exchange between "
@@ -135,10 +164,10 @@ class Waiter:
 
     @contextmanager
     def translate_errors(self, peers: tuple[int, ...], round: int) -> Iterator[None]:
-        """Turn an error of the wire into one that says who was lost; -1 is a collective call."""
-        self._refuse_fork()
+        """Turn a connection error into a :class:`PeerLost`; ``round`` is -1 for a collective call."""
+        self._check_not_forked()
         began = time.perf_counter()
-        self._present[threading.get_ident()] = began, round, peers
+        self._active_waits[threading.get_ident()] = began, round, peers
         try:
             yield
         except RuntimeError as error:
@@ -146,55 +175,27 @@ class Waiter:
                 raise
             waited = time.perf_counter() - began
             cause = f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {describe_cause(error)}"
-            self._notes.waits(round, peers)
+            self._notes.post_waiting(round, peers)
             raise self._notes.explain(peers, round, cause) from error
         finally:
-            self._present.pop(threading.get_ident(), None)
-            self.stood(began)
+            self._active_waits.pop(threading.get_ident(), None)
+            self._add_wait_time(began)
 
-    def stood(self, began: float) -> None:
-        """Count the time since ``began``, unless this is the thread that waits behind the computing."""
+    def _add_wait_time(self, began: float) -> None:
+        """Count the time since ``began`` as waiting, unless this is a background thread."""
         if threading.get_ident() == self._owner:
             self._seconds += time.perf_counter() - began
 
 
-def _look_on(waiter: weakref.ref[Waiter], every_seconds: float, closed: SimpleQueue[None]) -> None:
+def _watch_waits(waiter: weakref.ref[Waiter], every_seconds: float, closed: SimpleQueue[None]) -> None:
     while True:
         with suppress(Empty):
             return closed.get(timeout=every_seconds)
         if (watched := waiter()) is None:
             return None
-        watched.tell()
+        watched.report_long_wait()
         del watched  # or it would live as long as this thread
 
 
-def own_payload(request: Send) -> Tensor:
-    """The answer for a worker that talks to nobody: its own payload."""
-    payload, into, codec = request.payload, request.into, request.codec
-    if codec is not None and into is not None:
-        decoded_sum([payload[0]], [1.0], codec.against(payload[0], 0), into[0])
-        return into
-    return payload if into is None or into is payload else into.copy_(payload)
-
-
-def mean_from_sum(request: Send, total: Tensor, workers: int) -> Tensor:
-    """The answer for a group of workers, out of the sum that one collective has taken."""
-    return torch.mul(total, 1.0 / workers, out=total if request.into is None else request.into)
-
-
-def weighted(request: Send, terms: Sequence[tuple[Tensor, float]], combine: Combiner) -> Tensor:
-    """The answer out of ``terms``: the received vectors and the own one, with their weights."""
-    payload, into, codec = request.payload, request.into, request.codec
-    vectors, weights = [vector for vector, _ in terms], [weight for _, weight in terms]
-    if codec is not None and into is not None:
-        decoded_sum(vectors, weights, codec.against(payload[0], 0), into[0])
-        return into
-    if into is payload:
-        own = next((v for v in vectors if v.data_ptr() == payload.data_ptr()), payload[0])
-        combine(vectors, weights, own)
-        return payload
-    # The payload must survive: its part of the sum is taken from a copy.
-    copies = [v.clone() if v.data_ptr() == payload.data_ptr() else v for v in vectors]
-    out = torch.empty_like(payload) if into is None else into
-    combine(copies, weights, out[0])
-    return out
+def own_payload(request: Any) -> Any:
+    return __import__("hf_decentral.transport.combine", fromlist=["_"]).copy_own_payload(request)

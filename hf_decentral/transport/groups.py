@@ -1,4 +1,8 @@
-"""The process groups on which gossip runs."""
+"""Create the process groups of gossip, and destroy the groups of trainings that are over.
+
+torch keeps every group, with its threads and sockets, until it is destroyed. A finalizer cannot do that:
+under NCCL it is collective, and each process collects garbage at another time.
+"""
 
 from __future__ import annotations
 
@@ -7,77 +11,81 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
+from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakKeyDictionary, ref
 
 import torch.distributed as dist
 
 from hf_decentral import network
+from hf_decentral.transport.layout import ShardLayout, destroy_group, new_own_group
 from hf_decentral.transport.lost import describe_cause
 from hf_decentral.transport.messages import gather
-from hf_decentral.transport.parts import Parts, destroy_group, own_group
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 logger = logging.getLogger(__name__)
-_CONNECT = timedelta(seconds=20)
+T = TypeVar("T")
+_CONNECT_TIMEOUT = timedelta(seconds=20)
 # Why gloo cannot connect, by default group and network setup. A failed trial takes five times its deadline.
-_problems: WeakKeyDictionary[Any, dict[tuple[Any, ...], str]] = WeakKeyDictionary()
+_gloo_problems: WeakKeyDictionary[Any, dict[tuple[Any, ...], str]] = WeakKeyDictionary()
+_owned: list[tuple[ref[Any], list[ref[Any]]]] = []  # owners and their groups, in the same order on every rank
 
 
 @dataclass(frozen=True)
 class Groups:
-    """What a :class:`Processes` is given; it destroys the groups when it is released, except for ``shared``.
+    """The process groups of a :class:`Processes`, which destroys all but ``shared`` when it is released.
 
     An NCCL communicator takes GPU memory, so only the rounds get one, unless gloo cannot connect.
 
     Attributes:
-        parts: which process belongs to which worker.
+        layout: which rank belongs to which worker.
         rounds: all workers, for the rounds; None until a topology is prepared.
-        calls: all workers, for blocking collectives. One that only some workers call must not match a round.
-        inside: the processes of this worker; None if there is only one.
-        among: returns a new group of some workers, or None on the others. Collective.
+        calls: all workers, for blocking collectives; separate, so that a stray one cannot match a round.
+        shards: this worker's processes; None if there is only one.
+        new_group: returns a new group of some workers, or None on the others. Collective.
         shared: the script's own group of all workers, for the GPU tensors of blocking collectives; None if
-            ``calls`` carries them.
+            ``calls`` sends them.
     """
 
-    parts: Parts
+    layout: ShardLayout
     rounds: Any
     calls: Any
-    inside: Any
-    among: Callable[[Sequence[int]], Any]
+    shards: Any
+    new_group: Callable[[Sequence[int]], Any]
     shared: Any = None
 
     @classmethod
     def open(
-        cls, parts: Parts, timeout: timedelta, mesh: DeviceMesh | None = None, *, rounds: bool = True
+        cls, layout: ShardLayout, timeout: timedelta, mesh: DeviceMesh | None = None, *, rounds: bool = True
     ) -> Groups:
         """Return new groups of the default world. Collective.
 
         Args:
-            mesh: the axis from which ``parts`` was made.
+            mesh: the axis from which ``layout`` was made.
             rounds: False leaves that group out.
         """
-        backend, everybody = with_gloo(), range(len(parts.workers))
-        config, sharded = backend or dist.get_backend_config(), len(parts.ranks) > 1
+        backend, all_workers = add_gloo_backend(), range(len(layout.workers))
+        config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1
         shared = None
         if "cpu:gloo" in config and "nccl" in config:
             shared = dist.group.WORLD if not sharded else None if mesh is None else mesh.get_group()
         small = backend if shared is None else "gloo"
 
-        def among(workers: Sequence[int]) -> Any:
-            return parts.group([workers], timeout, backend)
+        def new_group(workers: Sequence[int]) -> Any:
+            return layout.new_group([workers], timeout, backend)
 
-        inside = own_group(parts.workers, timeout, small) if sharded else None
-        for_rounds = among(everybody) if rounds else None
-        return cls(parts, for_rounds, parts.group([everybody], timeout, small), inside, among, shared)
+        shards = new_own_group(layout.workers, timeout, small) if sharded else None
+        for_rounds = new_group(all_workers) if rounds else None
+        return cls(
+            layout, for_rounds, layout.new_group([all_workers], timeout, small), shards, new_group, shared
+        )
 
 
-def with_gloo() -> str | None:
+def add_gloo_backend() -> str | None:
     """Return the default backend plus gloo for CPU tensors; None if that is needless or fails. Collective.
 
-    Over gloo, small messages neither stall the GPU nor need an NCCL communicator. It also carries parameters
+    Over gloo, small messages neither stall the GPU nor need an NCCL communicator. It also sends parameters
     that are offloaded to the CPU.
     """
     config = dist.get_backend_config()
@@ -86,7 +94,7 @@ def with_gloo() -> str | None:
     # Also a barrier: the trial's short deadline starts when all are here.
     own = os.environ.get("GLOO_SOCKET_IFNAME"), network.gloo_binds_loopback(), tuple(network.list_addresses())
     setups = tuple(gather(own))
-    known = _problems.setdefault(dist.group.WORLD, {})
+    known = _gloo_problems.setdefault(dist.group.WORLD, {})
     if setups not in known:
         isolated = {addresses for _, loopback, addresses in setups if loopback}
         known[setups] = "several hosts listen on loopback" if len(isolated) > 1 else _try_gloo()
@@ -101,12 +109,29 @@ def with_gloo() -> str | None:
 
 
 def _try_gloo() -> str:
-    """Return why gloo cannot connect all processes, or nothing. Collective."""
+    """Return why gloo cannot connect all processes, or an empty string if it can. Collective."""
     trial, problem = None, ""
     try:
-        trial = dist.new_group(backend="gloo", timeout=_CONNECT)
+        trial = dist.new_group(backend="gloo", timeout=_CONNECT_TIMEOUT)
     except RuntimeError as error:  # NCCL finds an interface by itself, gloo often does not
         problem = describe_cause(error)
     problems = gather(problem)
     destroy_group(trial)
     return next(filter(None, problems), "")
+
+
+def track_groups(make: Callable[[], T], owner: object = None) -> T:
+    """Call ``make``, and record that ``owner`` (default: the result) owns the groups it opens. Collective."""
+    before = set(dist.distributed_c10d._world.pg_map)
+    result = make()
+    groups = [ref(group) for group in dist.distributed_c10d._world.pg_map if group not in before]
+    _owned.append((ref(result if owner is None else owner), groups))
+    return result
+
+
+def destroy_unused_groups(gather: Callable[[Any], list[Any]]) -> None:
+    """Destroy the groups whose owner is gone on every process. Collective."""
+    unused = {index for index, (owner, _) in enumerate(_owned) if owner() is None}
+    for index in sorted(set.intersection(*gather(unused)), reverse=True):
+        for group in _owned.pop(index)[1]:
+            destroy_group(group())

@@ -1,4 +1,4 @@
-"""All workers inside this process: the simulator's wire, and the wire of a single worker."""
+"""The transport among workers inside this process, for the simulator and for a single worker."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import Shards, find_sharded_rounds
 from hf_decentral.topology.spectrum import count_sent
 from hf_decentral.transport.combine import HALF, Combiner, decoded_sum
-from hf_decentral.transport.wire import Pending, Send, T
+from hf_decentral.transport.exchange import Pending
+from hf_decentral.transport.wire import Send, T
 
 
 class Memory:
@@ -32,12 +33,12 @@ class Memory:
         self._shards: dict[str, dict[int, Shards]] = {}
 
     def prepare(self, topology: Topology) -> None:
-        """Nothing to open; what would travel by shards is counted so."""
+        """Record which rounds would be sent by shards, so that their bytes are counted correctly."""
         self._shards.update(find_sharded_rounds(topology))
 
-    def start(self, request: Send, step: int, bucket: int) -> Pending:
-        """See :meth:`Transport.start`. The sums are taken when they are asked for."""
-        payload = request.payload
+    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
+        """Begin an exchange whose sums are computed on demand; ``lane`` is the former name of ``bucket``."""
+        payload, bucket = request.payload, bucket if lane is None else lane
         shards = self._shards.get(request.round.key) if self._shards else None
         copies = mean(count_sent(request.round, request.codec is not None, shards))
         self.sent_bytes += copies * payload[0].numel() * payload.element_size()
@@ -48,39 +49,39 @@ class Memory:
             if buffer is None or buffer.device != payload.device:
                 # One row more than there are workers: the scratch row of weighted sums.
                 buffer = self._buffers[kind] = payload.new_empty((self.workers + 1, *payload.shape[1:]))
-        return Pending(request.round, lambda: None, partial(self._sums, request, buffer))
+        return Pending(request.round, lambda: None, partial(self._compute_sums, request, buffer))
 
     def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
-        """Defer the work until its result is needed; see :meth:`Transport.run_in_background`."""
+        """Return a function that runs the work when its result is first needed."""
         return cache(work)
 
     def average_(self, tensor: Tensor) -> Tensor:
-        """See :meth:`Transport.average_`."""
+        """Replace every row of ``[W, ...]`` by the mean of all rows."""
         return tensor.copy_(tensor.mean(0, keepdim=True).expand_as(tensor))
 
     def broadcast_(self, tensor: Tensor) -> Tensor:
-        """Worker 0 lives here: nothing to do."""
+        """Return the tensor unchanged, since worker 0 is in this process."""
         return tensor
 
     def gather(self, value: Any) -> list[Any]:
-        """One process, one value."""
+        """Return ``[value]``, since there is only one process."""
         return [value]
 
     def gather_shards(self, value: T) -> list[T]:
-        """The same."""
+        """Return ``[value]``, since no worker is sharded."""
         return [value]
 
     def shorten_deadline(self, seconds: float) -> None:
-        """Nobody to wait for."""
+        """Do nothing, since this transport never waits."""
 
     def close(self, step: int) -> None:
-        """Nobody to tell."""
+        """Do nothing, since there is no other process to notify."""
 
     def release(self) -> None:
-        """There are no threads or groups to free."""
+        """Do nothing, since there are no threads or process groups to free."""
 
-    def _sums(self, request: Send, buffer: Tensor | None) -> Tensor:
-        """The weighted sums, ``[W, P]``."""
+    def _compute_sums(self, request: Send, buffer: Tensor | None) -> Tensor:
+        """Return the weighted sums of a round for all workers, ``[W, P]``."""
         payload, into, rows = request.payload, request.into, request.round.rows
         if request.codec is not None and into is not None:
             decoded: dict[int, int] = {}  # a group that shares row and codec decodes once
@@ -100,12 +101,13 @@ class Memory:
             if id(row) in done:
                 sums[i].copy_(sums[done[id(row)]])
             else:
-                self._sum(payload, row, sums[i], scratch)
+                self._sum_row(payload, row, sums[i], scratch)
                 done[id(row)] = i
         return sums if into is None else into.copy_(sums)
 
-    def _sum(self, payload: Tensor, row: Row, out: Tensor, scratch: Tensor) -> None:
-        """The roundings of :class:`Combiner`, but the terms are other workers' parameters: read only."""
+    def _sum_row(self, payload: Tensor, row: Row, out: Tensor, scratch: Tensor) -> None:
+        """Write one worker's weighted sum to ``out``, rounded like :class:`Combiner`, without changing the
+        terms."""
         weights = [weight for _, weight in row]
         if out.dtype in HALF:
             self._combine([payload[j] for j, _ in row], weights, out)

@@ -40,7 +40,7 @@ _DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dty
 _SUPPORTED = "numbers, text, bytes, dense tensors, arrays, enums, and containers or dataclasses of them"
 
 
-def _pairs(mapping: Mapping[Any, Any]) -> list[list[Any]]:
+def _list_pairs(mapping: Mapping[Any, Any]) -> list[list[Any]]:
     return [list(pair) for pair in mapping.items()]
 
 
@@ -63,9 +63,9 @@ _TYPES: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "set": (set, list, set),
     "frozenset": (frozenset, list, frozenset),
     "deque": (deque, lambda items: [list(items), items.maxlen], lambda parts: deque(parts[0], parts[1])),
-    "counter": (Counter, _pairs, lambda pairs: Counter(dict(pairs))),
-    "ordered": (OrderedDict, _pairs, OrderedDict),
-    "dict": (Mapping, _pairs, dict),
+    "counter": (Counter, _list_pairs, lambda pairs: Counter(dict(pairs))),
+    "ordered": (OrderedDict, _list_pairs, OrderedDict),
+    "dict": (Mapping, _list_pairs, dict),
     "bytes": (bytes, lambda data: b64encode(data).decode(), b64decode),
     "bytearray": (bytearray, lambda data: b64encode(data).decode(), lambda text: bytearray(b64decode(text))),
     "array": (np.ndarray, _split_array, _join_array),
@@ -86,7 +86,7 @@ _TYPES: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
 }
 
 
-def _field_names(kind: Any) -> list[str] | None:
+def _list_field_names(kind: Any) -> list[str] | None:
     """Return the fields of an enum, named tuple or dataclass; None for any other class."""
     if issubclass(kind, Enum):
         return ["name"]
@@ -97,12 +97,12 @@ def _field_names(kind: Any) -> list[str] | None:
     return [field.name for field in dataclasses.fields(kind)]
 
 
-def _record(module: str, name: str, values: list[Any]) -> Any:
-    """Fill an instance of a class that is already imported, without calling its constructor."""
+def _build_record(module: str, name: str, values: list[Any]) -> Any:
+    """Rebuild an enum, named tuple or dataclass of an imported class, without calling its constructor."""
     kind: Any = sys.modules[module]
     for part in name.split("."):
         kind = vars(kind)[part]  # getattr would make lazy modules import
-    names = _field_names(kind)
+    names = _list_field_names(kind)
     if names is None or len(names) != len(values):
         raise TypeError(f"{module}.{name} is not a record of {len(values)} fields")
     if issubclass(kind, Enum):
@@ -127,7 +127,7 @@ def _to_json(value: Any, tensors: dict[str, Tensor]) -> Any:
         key = str(len(tensors))
         tensors[key] = copy.view(-1).view(torch.uint8)
         return {"tensor": [key, str(value.dtype), list(value.shape)]}
-    if (names := _field_names(kind)) is not None:
+    if (names := _list_field_names(kind)) is not None:
         fields = [_to_json(getattr(value, name), tensors) for name in names]
         return {"record": [kind.__module__, kind.__qualname__, fields]}
     for tag, (base, simplify, _) in _TYPES.items():
@@ -162,7 +162,7 @@ def decode(message: bytes, sender: str = "another worker") -> Any:
             return tensors.pop(key).view(_DTYPES[dtype]).view(shape)
         if isinstance(content, range | Tensor) or (isinstance(content, np.ndarray) and tag != "scalar"):
             raise TypeError(f"a {tag} is not made of a {type(content).__name__}")
-        return _record(*content) if tag == "record" else _TYPES[tag][2](content)
+        return _build_record(*content) if tag == "record" else _TYPES[tag][2](content)
 
     try:
         end = _LENGTH.size + _LENGTH.unpack_from(message)[0]
@@ -192,7 +192,7 @@ def gather(
     Raises:
         MismatchError: on every process, if a value cannot be sent or is too large.
     """
-    device = device or _device_of(group)
+    device = device or _get_group_device(group)
     try:
         own, failed = encode(value), False
     except Exception as error:  # the others must not wait for this process
@@ -217,7 +217,7 @@ def gather(
     return [decode(message, f"worker {rank}") for rank, message in enumerate(messages)]
 
 
-def _device_of(group: Any) -> torch.device:
+def _get_group_device(group: Any) -> torch.device:
     # The choice of torch's own object collectives; without an index it is the current GPU.
     return torch.device(dist.distributed_c10d._get_object_coll_device(group))
 

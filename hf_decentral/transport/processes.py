@@ -1,4 +1,4 @@
-"""Workers in processes of their own: torch.distributed carries the rounds (gloo, NCCL)."""
+"""The transport between processes, over torch.distributed (gloo or NCCL)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from datetime import timedelta
 from functools import cache, partial
 from itertools import count
 from threading import Lock
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -20,37 +20,45 @@ from torch import Tensor
 
 from hf_decentral.errors import LaunchError, MismatchError, PeerLost, format_by_worker
 from hf_decentral.network import COMM_TIMEOUT
+from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import Shards, find_sharded_rounds
 from hf_decentral.transport.background import Background, on_gossip_stream, on_stream
-from hf_decentral.transport.combine import HALF, Combiner
-from hf_decentral.transport.exchange import Waiter, Waits, mean_from_sum, own_payload, weighted
-from hf_decentral.transport.groups import Groups
-from hf_decentral.transport.link_test import ring_share
+from hf_decentral.transport.combine import HALF, Combiner, copy_own_payload, divide_sum, sum_received
+from hf_decentral.transport.exchange import Pending, Waiter, Waits
+from hf_decentral.transport.groups import Groups, destroy_unused_groups, track_groups
+from hf_decentral.transport.layout import ShardLayout, destroy_group
 from hf_decentral.transport.lost import Notes, describe_cause
 from hf_decentral.transport.messages import gather
-from hf_decentral.transport.parts import Parts, destroy_group
-from hf_decentral.transport.sharded import Mail, average_shards, shard_length
-from hf_decentral.transport.wire import Pending, Send, T, Transport
+from hf_decentral.transport.sharded import Messages, average_shards, shard_length
+from hf_decentral.transport.wire import Send, T, Transport
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-_HOST = "gloo"  # sends what lies in the processor's memory
-# Set by torchrun (and so by `accelerate launch`) and by SLURM: the number of the launcher or node. Two of
-# them on one machine are two hosts, as somebody meant who started two.
+_CPU_BACKEND = "gloo"
+# Set by torchrun (and so by `accelerate launch`) and by SLURM: the number of the launcher or node. Two
+# launchers on one machine count as two hosts.
 _NODE_VARIABLES = ("GROUP_RANK", "SLURM_NODEID")
-_BUCKETS, _PHASES = 256, 4  # buckets and phases share the tag with the number of the step; a tag has 31 bits
-_number = count()
+_TAG_BUCKETS, _TAG_PHASES = 256, 4  # a message's tag holds its step, bucket and phase in 31 bits
+_serial = count()
 
 Place = tuple[str, str]
-"""The name of a machine, and the launcher's number of the node."""
+"""A machine's host name, and the launcher's node rank."""
+
+
+class _Peers(NamedTuple):
+    """Whom a worker receives from and sends to in a round, and the group whose mean it takes, if any."""
+
+    senders: tuple[int, ...]
+    receivers: tuple[int, ...]
+    group: tuple[int, ...]
 
 
 def get_backend(device: torch.device, group: Any = None) -> str:
-    """The library that carries the tensors of a device, such as ``"nccl"``; empty where none does.
+    """Return the backend that sends a device's tensors, such as ``"nccl"``, or an empty string.
 
-    A group may have one for each kind of device (``"cpu:gloo,cuda:nccl"``), and ``dist.get_backend()`` only
+    A group may have one for each device type (``"cpu:gloo,cuda:nccl"``), and ``dist.get_backend()`` only
     says ``"undefined"`` where ``init_process_group()`` has chosen by itself.
 
     Args:
@@ -61,43 +69,48 @@ def get_backend(device: torch.device, group: Any = None) -> str:
 
 
 def get_comm_device(device: torch.device) -> torch.device:
-    """Where a small tensor of a worker that computes on a device must lie to travel in the default group."""
-    return torch.device("cpu") if get_backend(device) in ("", _HOST) else device
+    """Return the device on which a worker on ``device`` must put a small tensor for the default group."""
+    return torch.device("cpu") if get_backend(device) in ("", _CPU_BACKEND) else device
+
+
+def ring_share(members: int) -> float:
+    """Return the multiple of a tensor's bytes that each member of a ring All-Reduce sends."""
+    return 2 * (members - 1) / members
 
 
 def locate_process() -> Place:
-    """Where this process runs."""
+    """Return this process's host name and node rank."""
     node = next((os.environ[name] for name in _NODE_VARIABLES if name in os.environ), "")
     return socket.gethostname(), node
 
 
 def number_hosts(places: Sequence[Place]) -> tuple[int, ...]:
-    """The host of each worker as a number, from where each runs.
+    """Return each worker's host number, from the places where the workers run.
 
-    Workers belong to one host when both the name of the machine and the launcher's number of the node agree.
+    Workers share a host if both the host name and the launcher's node rank agree.
     """
     numbers: dict[Place, int] = {}
     return tuple(numbers.setdefault(place, len(numbers)) for place in places)
 
 
 def find_hosts(transport: Transport) -> tuple[int, ...] | None:
-    """The host of each worker as a number, or None where the workers live in one process. Collective."""
+    """Return each worker's host number, or None if all workers are in one process. Collective."""
     if len(transport.local) == transport.workers:
         return None
     return number_hosts(transport.gather(transport.gather_shards(locate_process())[0]))
 
 
 class Processes:
-    """The transport of a run that a launcher started.
+    """The transport for workers that a launcher has started as separate processes.
 
-    It talks in process groups of its own, so that its messages cannot be taken for those of the user's
-    collectives, and its deadline is its own too.
+    It has its own process groups, so that its messages cannot be confused with the user's collectives, and
+    its own deadline.
 
     Args:
         deadline_seconds: longest wait for an exchange.
-        mesh: the axis along which workers stand that have several processes each; None: each has one.
-        groups: the process groups to use, in the place of ``mesh``; None: new ones.
-        rounds: False opens their group only when a topology is prepared, for a transport of small messages.
+        mesh: the device mesh axis that runs across the workers; by default each process is a worker.
+        groups: process groups to use instead of ``mesh``; by default new ones.
+        rounds: if False, create the group for rounds only when a topology is prepared.
 
     Attributes:
         sent_to: the bytes of ``sent_bytes``, by the worker that received them.
@@ -116,117 +129,124 @@ class Processes:
         rounds: bool = True,
     ) -> None:
         timeout = timedelta(seconds=deadline_seconds)
-        groups = groups or Groups.open(Parts.along(mesh), timeout, mesh, rounds=rounds)
-        self._given: Groups | None = groups
-        self._parts = groups.parts
-        same = self._parts.ranks[self._parts.part]
+        groups = groups or Groups.open(ShardLayout.from_mesh(mesh), timeout, mesh, rounds=rounds)
+        self._owned_groups: Groups | None = groups
+        self._layout = groups.layout
+        same = self._layout.ranks[self._layout.shard]
         self.workers = len(same)
         self.local: tuple[int, ...] = (same.index(dist.get_rank()),)
-        self.shard_group = self._parts.workers[self.local[0]]
+        self.shard_group = self._layout.workers[self.local[0]]
         self._groups: dict[tuple[int, ...], Any] = {}
         self._shards: dict[str, Shards] = {}
+        self._peers: dict[str, _Peers] = {}  # of the prepared rounds, by their key
         self._nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
         if groups.rounds is not None:
-            self._join_rounds(groups.rounds)
-        self._notes = Notes(self.local[0], f"{next(_number)}.{self._parts.part}")
+            self._set_rounds_group(groups.rounds)
+        self._notes = Notes(self.local[0], f"{next(_serial)}.{self._layout.shard}")
         self._waiter = Waiter(self._notes, deadline_seconds, timed=True)
         self._combine = Combiner()
         self._background = Background()
         self._buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
-        self._counting = Lock()
+        self._counter_lock = Lock()
         self.sent_bytes = 0.0
         self.sent_to, self.averaged_to = [0.0] * self.workers, [0.0] * self.workers
 
     @property
     def waited_seconds(self) -> float:
-        """Seconds that this process stood still for exchanges that had not arrived."""
+        """Seconds that this process has waited for exchanges."""
         return self._waiter.seconds
 
     @property
-    def _open(self) -> Groups:
-        if self._given is None:
+    def _open_groups(self) -> Groups:
+        if self._owned_groups is None:
             raise LaunchError(
                 "an exchange was asked of a transport that was released",
                 "a transport is used until release() destroys its process groups",
-                "decentralize a new optimizer to train on",
+                "decentralize a new optimizer to continue training",
             )
-        return self._given
+        return self._owned_groups
 
-    def _join_rounds(self, group: Any) -> None:
-        self._given = replace(self._open, rounds=group)
+    def _set_rounds_group(self, group: Any) -> None:
+        self._owned_groups = replace(self._open_groups, rounds=group)
         self._groups[tuple(range(self.workers))] = group
         if self._nccl:
-            # NCCL joins a group at its first call; were that a message between some pairs, it could hang.
+            # NCCL connects a group in its first call, which could hang if only some pairs took part.
             joined = torch.zeros(1, device=torch.device("cuda", torch.cuda.current_device()))
             dist.all_reduce(joined, group=group)
 
     def prepare(self, topology: Topology) -> None:
-        """Open a process group for every average among three and more workers of a period that does not
-        travel by shards. Collective."""
-        if self._open.rounds is None:
-            self._join_rounds(self._open.among(range(self.workers)))
+        """Create a process group for each mean over three or more workers that is not sent by shards.
+        Collective."""
+        if self._open_groups.rounds is None:
+            self._set_rounds_group(self._open_groups.new_group(range(self.workers)))
         for phase in topology.phases:
             self.prepare(phase)
         if topology.period is None:
-            return  # other rounds travel as messages between pairs
+            return  # rounds that never repeat are sent point to point
         shards = find_sharded_rounds(topology)
         self._shards.update({key: who[self.local[0]] for key, who in shards.items() if self.local[0] in who})
         for round in topology.rounds():
+            self._peers[round.key] = self._find_peers(round)
             for group in round.groups or ():
                 if len(group) > 2 and group not in self._groups and group[0] not in shards.get(round.key, ()):
-                    self._groups[group] = self._open.among(group)
+                    self._groups[group] = self._open_groups.new_group(group)
 
-    def start(self, request: Send, step: int, bucket: int) -> Pending:
-        """See :meth:`Transport.start`."""
-        me, round = self.local[0], request.round
-        if not round.senders(me) and not round.receivers(me):
-            return Pending(round, lambda: None, partial(own_payload, request))
+    def _find_peers(self, round: Round) -> _Peers:
+        me = self.local[0]
+        return _Peers(
+            round.senders(me), round.receivers(me), next((g for g in round.groups or () if me in g), ())
+        )
+
+    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
+        """Begin an exchange and return at once; ``lane`` is the former name of ``bucket``."""
+        round, bucket = request.round, bucket if lane is None else lane
+        peers = (self._peers and self._peers.get(round.key)) or self._find_peers(round)
+        if not peers.senders and not peers.receivers:
+            return Pending(round, lambda: None, partial(copy_own_payload, request))
         if self._shards and round.key in self._shards and request.codec is None:
-            return self._by_shards(request, self._shards[round.key], step, bucket)
-        group = next((g for g in round.groups or () if me in g), ())
-        if group in self._groups and request.codec is None:  # codes cannot be summed on the way
-            return self._average(request, group, step, bucket)
-        return self._pairs(request, step, bucket)
+            return self._start_sharded(request, self._shards[round.key], step, bucket)
+        if peers.group in self._groups and request.codec is None:  # a collective cannot sum encoded payloads
+            return self._start_all_reduce(request, peers.group, step, bucket)
+        return self._start_pairs(request, peers, step, bucket)
 
-    def _average(self, request: Send, group: tuple[int, ...], step: int, bucket: int) -> Pending:
-        """One collective for a mean over three and more workers, in float32 where rounding would show."""
+    def _start_all_reduce(self, request: Send, group: tuple[int, ...], step: int, bucket: int) -> Pending:
+        """Start one All-Reduce for a group's mean; half precision is summed in float32."""
         payload = request.payload
         dtype = torch.float32 if payload.dtype in HALF else payload.dtype
-        buffer = self._buffer(bucket, 0, payload, dtype).copy_(payload)
+        buffer = self._get_buffer(bucket, 0, payload, dtype).copy_(payload)
         others = tuple(j for j in group if j != self.local[0])
         with self._waiter.translate_errors(others, step):
             work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
-        self._count(2 * (len(group) - 1) / len(group) * buffer.numel() * buffer.element_size())
+        self._count_sent(ring_share(len(group)) * buffer.nbytes)
         self._count_ring(self.sent_to, group, buffer)
-        answer = partial(mean_from_sum, request, buffer, len(group))
+        answer = partial(divide_sum, request, buffer, len(group))
         return Pending(request.round, cache(partial(self._wait, [(others, work)], step, payload)), answer)
 
-    def _pairs(self, request: Send, step: int, bucket: int) -> Pending:
-        """Messages to and from single workers. Every receive is posted before the sends: posted after
-        them, the two directions of a link take turns instead of running at once."""
+    def _start_pairs(self, request: Send, peers: _Peers, step: int, bucket: int) -> Pending:
+        """Start point-to-point messages to and from the neighbours."""
         me, round, payload = self.local[0], request.round, request.payload
-        senders, receivers = round.senders(me), round.receivers(me)
-        inbox = [self._buffer(bucket, k, payload, payload.dtype) for k in range(len(senders))]
-        self._count(len(receivers) * payload.numel() * payload.element_size())
+        senders, receivers, _ = peers
+        inbox = [self._get_buffer(bucket, k, payload, payload.dtype) for k in range(len(senders))]
+        self._count_sent(len(receivers) * payload.numel() * payload.element_size())
         outbox = [(j, payload) for j in receivers]
         waits = self._post(step, bucket, 0, list(zip(senders, inbox, strict=True)), outbox)
         received = iter(inbox)
         terms = [  # in the order of their senders
             ((payload if j == me else next(received))[0], weight) for j, weight in round.rows[me]
         ]
-        answer = partial(weighted, request, terms, self._combine)
+        answer = partial(sum_received, request, terms, self._combine)
         return Pending(round, cache(partial(self._wait, waits, step, payload)), answer)
 
-    def _by_shards(self, request: Send, shards: Shards, step: int, bucket: int) -> Pending:
-        """An average over two hosts of which this worker sends the other host only its shard."""
+    def _start_sharded(self, request: Send, shards: Shards, step: int, bucket: int) -> Pending:
+        """Start an average over two hosts, in which this worker sends the other host only its shard."""
         payload, count = request.payload, len(shards.inside)
         size, place = shard_length(payload.numel(), count), shards.inside.index(self.local[0])
         mine = min(size, max(0, payload.numel() - place * size))
         sent = payload.numel() - mine + (count - 1 + bool(shards.across)) * mine
-        self._count(sent * payload.element_size())
-        space = self._buffer(bucket, -1, payload, payload.dtype, (count + 1) * size)[0]
+        self._count_sent(sent * payload.element_size())
+        space = self._get_buffer(bucket, -1, payload, payload.dtype, (count + 1) * size)[0]
 
-        def swap(phase: int, inbox: Mail, outbox: Mail) -> None:
+        def swap(phase: int, inbox: Messages, outbox: Messages) -> None:
             self._wait(self._post(step, bucket, phase, inbox, outbox), step, payload)
 
         work = partial(average_shards, payload[0], shards, place, space, swap, self._combine)
@@ -235,28 +255,33 @@ class Processes:
         into = request.into
         return Pending(request.round, arrive, lambda: average if into is None else into.copy_(average))
 
-    def _count(self, sent: float) -> None:
-        with self._counting:  # two threads begin exchanges
+    def _count_sent(self, sent: float) -> None:
+        with self._counter_lock:  # two threads begin exchanges
             self.sent_bytes += sent
 
     def _count_ring(self, counts: list[float], group: Sequence[int], tensor: Tensor) -> None:
         following = group[(group.index(self.local[0]) + 1) % len(group)]
-        with self._counting:
+        with self._counter_lock:
             counts[following] += ring_share(len(group)) * tensor.nbytes
 
-    def _post(self, step: int, bucket: int, phase: int, inbox: Mail, outbox: Mail) -> Waits:
-        """Receives, then sends; vectors of no element, which both sides know to be such, do not travel."""
-        tag = step % (2**31 // (_BUCKETS * _PHASES)) * (_BUCKETS * _PHASES) + bucket * _PHASES + phase
+    def _post(self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages) -> Waits:
+        """Post the receives and then the sends, skipping empty tensors, and return their work handles."""
+        tag = (
+            step % (2**31 // (_TAG_BUCKETS * _TAG_PHASES)) * (_TAG_BUCKETS * _TAG_PHASES)
+            + bucket * _TAG_PHASES
+            + phase
+        )
+        # Receives first: otherwise the two directions of a link take turns instead of running at once.
         calls: list[tuple[Any, Tensor, int]] = [(dist.irecv, box, j) for j, box in inbox if box.numel()]
         calls += [(dist.isend, box, j) for j, box in outbox if box.numel()]
         peers = tuple(dict.fromkeys(j for _, _, j in calls))
         if not calls:
             return ()
-        with self._counting:
+        with self._counter_lock:
             for j, box in outbox:
                 self.sent_to[j] += box.nbytes
-        group, on_gpu = self._open.rounds, calls[0][1].is_cuda
-        if on_gpu and get_backend(torch.device("cuda"), group) == _HOST:
+        group, on_gpu = self._open_groups.rounds, calls[0][1].is_cuda
+        if on_gpu and get_backend(torch.device("cuda"), group) == _CPU_BACKEND:
             raise LaunchError(
                 "the parameters are on a GPU, and the backend is gloo",
                 "gloo sends only CPU tensors from one worker to another",
@@ -275,13 +300,13 @@ class Processes:
             self._waiter.wait(waits, step)
 
     def _join_stream(self, wait: Callable[[], T]) -> T:
-        """Only the computing's waits are counted, not the side stream's."""
+        """Run a stream's wait, and count its time unless it is on the side stream."""
         return wait() if on_gossip_stream() else self._waiter.join_stream(wait)
 
-    def _buffer(
+    def _get_buffer(
         self, bucket: int, k: int, like: Tensor, dtype: torch.dtype, length: int | None = None
     ) -> Tensor:
-        """The ``k``-th receive buffer of a bucket, made when it is first needed."""
+        """Return the ``k``-th receive buffer of a bucket, allocating it on first use."""
         shape = like.shape if length is None else torch.Size((1, length))
         buffer = self._buffers.get((bucket, k, dtype))
         if buffer is None or buffer.shape != shape or buffer.device != like.device:
@@ -293,38 +318,38 @@ class Processes:
         """Start work on a side stream if NCCL sends tensors ``like`` this, and otherwise on a thread."""
         if self._nccl and (like is None or like.is_cuda):
             return partial(self._join_stream, on_stream(work))
-        return partial(self._waiter.join, self._background.begin(work), self._others())
+        return partial(self._waiter.join, self._background.begin(work), self._list_other_workers())
 
     def average_(self, tensor: Tensor) -> Tensor:
-        """See :meth:`Transport.average_`; half precision is summed in float32."""
+        """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
         total = tensor.to(torch.float32) if tensor.dtype in HALF else tensor
-        self._call(dist.all_reduce, total)
+        self._run_collective(dist.all_reduce, total)
         self._count_ring(self.averaged_to, range(self.workers), total)
         return tensor.copy_(total.div_(self.workers))
 
     def broadcast_(self, tensor: Tensor) -> Tensor:
-        """See :meth:`Transport.broadcast_`."""
-        self._call(partial(dist.broadcast, group_src=0), tensor)
+        """Replace a tensor by worker 0's. Collective."""
+        self._run_collective(partial(dist.broadcast, group_src=0), tensor)
         return tensor
 
-    def _call(self, collective: Callable[..., object], tensor: Tensor) -> None:
-        group = self._open.calls
+    def _run_collective(self, collective: Callable[..., object], tensor: Tensor) -> None:
+        group = self._open_groups.calls
         if tensor.is_cpu and not get_backend(tensor.device, group):
             raise LaunchError(
                 f"a parameter or buffer is on the CPU, and the backend is {dist.get_backend_config(group)}",
                 "CPU tensors need gloo, which could not connect the workers",
                 "set GLOO_SOCKET_IFNAME to the network interface on every host, or keep the model on the GPU",
             )
-        if tensor.is_cuda and self._open.shared is not None:
+        if tensor.is_cuda and self._open_groups.shared is not None:
             group = self._borrow_group(tensor)
-        with self._waiter.translate_errors(self._others(), -1):
+        with self._waiter.translate_errors(self._list_other_workers(), -1):
             collective(tensor, group=group)
             if tensor.is_cuda:  # NCCL's deadline counts from queueing, so a whole model must not queue up
                 torch.cuda.current_stream(tensor.device).synchronize()
 
     def _borrow_group(self, tensor: Tensor) -> Any:
         """Return the script's group once all workers are here, so that none is in a collective of its own."""
-        own = f"{tensor.numel()} numbers of {tensor.dtype}"
+        own = f"{tensor.numel()} elements of {tensor.dtype}"
         if others := {worker: sent for worker, sent in enumerate(self.gather(own)) if sent != own}:
             shown = format_by_worker({worker: f"{sent!s:.80}" for worker, sent in others.items()})
             raise MismatchError(
@@ -332,28 +357,28 @@ class Processes:
                 "all workers make the same collective calls in the same order",
                 "evaluate, save and average on every worker, not only on the main one",
             )
-        return self._open.shared
+        return self._open_groups.shared
 
     def gather(self, value: Any) -> list[Any]:
-        """See :meth:`Transport.gather`."""
-        group = self._open.calls
-        with self._waiter.translate_errors(self._others(), -1):
+        """Return every worker's value, from the processes that hold the same shard. Collective."""
+        group = self._open_groups.calls
+        with self._waiter.translate_errors(self._list_other_workers(), -1):
             return gather(value, group)
 
     def gather_shards(self, value: T) -> list[T]:
-        """See :meth:`Transport.gather_shards`."""
-        if (group := self._open.inside) is None:
+        """Return the value of every process of this worker. Collective among them."""
+        if (group := self._open_groups.shards) is None:
             return [value]
         with self._waiter.translate_errors(self.local, -1):
             return gather(value, group)
 
     def explain(self, error: Exception) -> PeerLost:
-        """Who was lost, where a collective that is not of this package failed."""
-        self._notes.waits(-1, self._others())
-        return self._notes.explain(self._others(), -1, describe_cause(error))
+        """Return an error that names the lost worker, for a failed collective of torch or the script."""
+        self._notes.post_waiting(-1, self._list_other_workers())
+        return self._notes.explain(self._list_other_workers(), -1, describe_cause(error))
 
     def shorten_deadline(self, seconds: float) -> None:
-        """See :meth:`Transport.shorten_deadline`. NCCL never makes the host wait."""
+        """Make waits fail ``seconds`` from now. NCCL's are unaffected: they never block the host."""
         self._waiter.shorten_deadline(seconds)
 
     def interrupt(self) -> None:
@@ -371,18 +396,33 @@ class Processes:
                     dist.irecv(torch.zeros(1), None, group, 2**31 - 1, other).wait(timedelta(milliseconds=1))  # type: ignore[union-attr]
 
     def close(self, step: int) -> None:
-        """See :meth:`Transport.close`."""
-        self._notes.ended(step)
+        """Tell the other workers that this process ends normally after ``step`` steps."""
+        self._notes.post_ended(step)
 
     def release(self) -> None:
-        """See :meth:`Transport.release`."""
-        groups, self._given = self._given, None
+        """Free threads, process groups and buffers for good, once nothing is in flight. Collective."""
+        groups, self._owned_groups = self._owned_groups, None
         if groups is not None:
             self._background.close()
             self._waiter.close()
-            for group in (*self._groups.values(), groups.calls, groups.inside):
+            for group in (*self._groups.values(), groups.calls, groups.shards):
                 destroy_group(group)
             self._groups, self._buffers, self._combine = {}, {}, Combiner()
 
-    def _others(self) -> tuple[int, ...]:
+    def _list_other_workers(self) -> tuple[int, ...]:
         return tuple(j for j in range(self.workers) if j != self.local[0])
+
+
+def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Processes:
+    """Open a transport, and destroy the process groups that earlier trainings left. Collective.
+
+    It gets a group for rounds only when a topology is prepared on it.
+    """
+    transport = track_groups(partial(Processes, comm_timeout, mesh, rounds=False))
+    destroy_unused_groups(partial(gather_processes, transport))
+    return transport
+
+
+def gather_processes(transport: Transport, value: Any) -> list[Any]:
+    """Return the value of every process of every worker. Collective."""
+    return [item for worker in transport.gather(transport.gather_shards(value)) for item in worker]

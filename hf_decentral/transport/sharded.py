@@ -1,4 +1,5 @@
-"""An average over two hosts by shards: see :mod:`hf_decentral.topology.shards`."""
+"""Average over two hosts, with each worker sending only its shard; see
+:mod:`hf_decentral.topology.shards`."""
 
 from __future__ import annotations
 
@@ -9,32 +10,32 @@ from torch import Tensor
 from hf_decentral.topology.shards import Shards
 from hf_decentral.transport.combine import Combiner
 
-Mail = Sequence[tuple[int, Tensor]]
-"""Workers, and the vector that each shall send or get."""
+Messages = Sequence[tuple[int, Tensor]]
+"""Pairs of a worker and the vector to send to it or receive from it."""
 
-Swap = Callable[[int, Mail, Mail], None]
-"""``swap(phase, inbox, outbox)`` gets and sends messages and returns when all of them have travelled."""
+Swap = Callable[[int, Messages, Messages], None]
+"""``swap(phase, inbox, outbox)`` receives and sends messages, and returns when all are complete."""
 
 
 def shard_length(elements: int, workers: int) -> int:
-    """Elements of the shard of each of ``workers`` workers; those of the last ones may be shorter."""
+    """Return the number of elements in each worker's shard; the last shards may be shorter."""
     return -(-elements // workers)
 
 
 def average_shards(
     payload: Tensor, shards: Shards, place: int, space: Tensor, swap: Swap, combine: Combiner
 ) -> None:
-    """Sum the own shard inside the host, swap it with the other host, and gather all shards inside.
+    """Sum this worker's shard inside the host, average it with the other host's, and gather all shards.
 
-    The phases inside the host are messages between its workers, each shard straight to where it is summed:
-    they send as few bytes as collectives would, do so in one step, need no group, and the loss of a worker is
-    known by its number. Half precision is summed in float32, and rounded once for the host and once for both.
+    Inside the host, each shard goes point to point to the worker that sums it. That sends as few bytes as a
+    collective, takes one step, needs no process group, and identifies a lost worker. Half precision is summed
+    in float32, and rounded once for the host and once for both hosts.
 
     Args:
         payload: ``[P]``, only read.
-        place: this worker's place among those of its host.
-        space: ``[(m + 1) * size]`` for ``m`` workers a host with shards of ``size`` elements: ``m`` for what
-            comes from the workers inside, the average in the end, and one for what comes from across.
+        place: this worker's index in its host.
+        space: ``[(m + 1) * size]`` for ``m`` workers per host and shards of ``size`` elements. The first
+            ``m`` slots receive from this host and end as the average; the last receives from the other.
     """
     inside = shards.inside
     size = shard_length(len(payload), len(inside))
@@ -43,12 +44,12 @@ def average_shards(
     mine = parts[place]
     others = [k for k in range(len(inside)) if k != place]
 
-    heard = [slot[: len(mine)] for slot in slots]
-    own = heard[place].copy_(mine)
-    swap(1, [(inside[k], heard[k]) for k in others], [(inside[k], parts[k]) for k in others])
-    combine(heard[:-1], [1 / len(inside)] * len(inside), own)
+    received = [slot[: len(mine)] for slot in slots]
+    own = received[place].copy_(mine)
+    swap(1, [(inside[k], received[k]) for k in others], [(inside[k], parts[k]) for k in others])
+    combine(received[:-1], [1 / len(inside)] * len(inside), own)
     if shards.across:
         partner, weight = shards.across[place], shards.weight
-        swap(2, [(partner, heard[-1])], [(partner, own)])
-        combine([own, heard[-1]], [1 - weight, weight], own)
+        swap(2, [(partner, received[-1])], [(partner, own)])
+        combine([own, received[-1]], [1 - weight, weight], own)
     swap(3, [(inside[k], slots[k][: len(parts[k])]) for k in others], [(inside[k], own) for k in others])

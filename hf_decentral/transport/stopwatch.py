@@ -50,16 +50,16 @@ class Stopwatch:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Add the span of a block."""
+        """Return a context whose duration is added to the total."""
         began = self.mark()
         yield
         self.add_since(began)
 
 
 def read_clock(device: torch.device) -> float:
-    """Return the processor's clock in seconds, once the device's current stream has finished its work.
+    """Return the host's clock in seconds, once the device's current stream has finished its work.
 
-    An exchange on another stream goes on, as it does between two steps.
+    An exchange on another stream continues, as it does between two steps.
     """
     if device.type in DEVICES_WITH_STREAMS:
         torch.get_device_module(device).current_stream(device).synchronize()

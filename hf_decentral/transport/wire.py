@@ -1,7 +1,7 @@
-"""What an averaging method may ask of a transport, and what it gets back.
+"""The interface between averaging methods and transports.
 
-A seam one method wide: :class:`Transport` moves the numbers of a round, either between processes or inside
-one process, and knows nothing of what they mean.
+A method yields a :class:`Send`. A :class:`Transport` delivers it, between processes or inside one, without
+interpreting the values.
 """
 
 from __future__ import annotations
@@ -15,61 +15,36 @@ from torch import Tensor
 from hf_decentral.codecs.base import Codec
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
+from hf_decentral.transport.exchange import Pending
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Send:
-    """Send a payload along a round; the answer is ``sum_j w_ij payload_j`` for every worker here."""
+    """A request to send a payload in a round; its result is ``sum_j w_ij payload_j`` for each local
+    worker."""
 
-    round: Round  # who hears whom, with which weight
-    # `[W, P]`, one row for each worker of this process. It is not copied: nobody may write to it before the
-    # exchange is settled.
+    round: Round  # who receives from whom, with which weight
+    # `[W, P]`, one row for each worker of this process. It is not copied, so it must not be written
+    # before the exchange has arrived.
     payload: Tensor
-    # Where the sum may be written, `payload` itself included. Without it the sum lies in a receive buffer of
+    # Where the sum may be written, `payload` itself included. Without it the sum is in a receive buffer of
     # the transport and is valid until the next exchange of the same bucket.
     into: Tensor | None = None
-    # What made `payload`, then `[W, size]` bytes; the sum is that of the decoded vectors, and is written to
-    # `into`, which must be given.
+    # The codec that encoded `payload`, which is then `[W, size]` bytes. The decoded vectors are summed into
+    # `into`, which is required.
     codec: Codec | None = None
 
 
-class Pending:
-    """An exchange under way. It carries the round it was begun with.
-
-    Args:
-        round: who hears whom.
-        arrive: waits until everything is here.
-        answer: then gives the weighted sums.
-    """
-
-    def __init__(self, round: Round, arrive: Callable[[], None], answer: Callable[[], Tensor]) -> None:
-        self.round, self._arrive, self._answer = round, arrive, answer
-
-    def settle(self) -> None:
-        """Wait until everything was sent and received; the payload may be written to afterwards.
-
-        Raises:
-            PeerLost: a worker sent nothing within the deadline, or its connection broke.
-        """
-        self._arrive()
-
-    def result(self) -> Tensor:
-        """Settle, then return the weighted sums, ``[W, P]``."""
-        self._arrive()
-        return self._answer()
-
-
 class Transport(Protocol):
-    """Moves the tensors of a round among ``workers`` workers, of which ``local`` live in this process.
+    """Sends the tensors of a round among ``workers`` workers, of which ``local`` are in this process.
 
     Attributes:
         workers: number of workers of the whole run.
         local: the workers of this process; row ``k`` of a payload belongs to worker ``local[k]``.
-        shard_group: the processes among which this worker's model is spread, by their rank.
+        shard_group: the ranks over which this worker's model is sharded.
         sent_bytes: what each worker of this process has sent so far, on average, in bytes.
-        waited_seconds: how long this process stood still for exchanges that had not arrived.
     """
 
     workers: int
@@ -79,25 +54,25 @@ class Transport(Protocol):
 
     @property
     def waited_seconds(self) -> float:
-        """See the attributes above."""
+        """Seconds that this process has waited for exchanges."""
 
     def prepare(self, topology: Topology) -> None:
-        """Open what the rounds of a topology need. Collective."""
+        """Create the process groups that a topology's rounds need. Collective."""
 
     def start(self, request: Send, step: int, bucket: int) -> Pending:
         """Begin an exchange and return at once.
 
         Args:
             request: what to send along which round.
-            step: number of the round; messages of different rounds are never taken for each other.
-            bucket: number of the bucket; messages of different buckets are never taken for each other either.
+            step: the round's number, which separates the messages of different rounds.
+            bucket: the bucket's index, which separates the messages of different buckets.
         """
 
     def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
-        """Begin some work behind the computing, exchanges included, in the order in which it is given.
+        """Start work that overlaps with compute and may exchange; jobs run in the order given.
 
         Returns:
-            A function that waits for the work and gives its result, or raises its error.
+            A function that waits for the work and returns its result, or raises its error.
         """
 
     def average_(self, tensor: Tensor) -> Tensor:
@@ -107,17 +82,17 @@ class Transport(Protocol):
         """Replace a tensor (no worker axis) by worker 0's. Collective, blocking."""
 
     def gather(self, value: Any) -> list[Any]:
-        """The value of every worker, in their order; of one that is spread over several processes, that of
-        the one which holds the same part as this one. Collective, blocking."""
+        """Return every worker's value, in order. Collective, blocking. Sharded workers gather among the
+        processes that hold the same shard."""
 
     def gather_shards(self, value: T) -> list[T]:
-        """The value of every process of this worker. Collective among them, blocking."""
+        """Return the value of every process of this worker. Collective among them, blocking."""
 
     def shorten_deadline(self, seconds: float) -> None:
-        """Give up every exchange that has not arrived so many seconds from now: this process ends."""
+        """Make exchanges fail that have not arrived ``seconds`` from now, because this process is ending."""
 
     def close(self, step: int) -> None:
-        """Tell the others that this process ends after ``step`` steps, of its own will."""
+        """Tell the other workers that this process ends normally after ``step`` steps."""
 
     def release(self) -> None:
-        """Free threads, process groups and buffers, once nothing is on the wire. Collective, and final."""
+        """Free threads, process groups and buffers for good, once nothing is in flight. Collective."""

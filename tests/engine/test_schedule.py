@@ -34,8 +34,8 @@ def test_the_sketch_tells_the_consensus_distance(dtype: torch.dtype) -> None:
     common = [torch.randn(p, generator=generator) for p in (70_000, 5_001, 16, 300)]
     flats = [(c + 0.1 * torch.randn(6, len(c), generator=generator)).to(dtype) for c in common]
     schedule = asked(1.0, 6)
-    schedule.look(flats, 0)
-    schedule.read()
+    schedule.start_estimate(flats, 0)
+    schedule.read_estimate()
     # Its own standard error is 9 % of the square.
     assert schedule.distance == pytest.approx(exact(flats), rel=0.15)
 
@@ -45,20 +45,20 @@ def test_the_sketch_is_right_on_average() -> None:
     schedule, ratios = asked(1.0, 3), []
     for step in range(200):
         flats = [torch.randn(3, 2_000, generator=generator, dtype=torch.float64)]
-        schedule.look(flats, step)
-        schedule.read()
+        schedule.start_estimate(flats, step)
+        schedule.read_estimate()
         ratios.append((schedule.distance / exact(flats)) ** 2)
     assert sum(ratios) / 200 == pytest.approx(1.0, abs=4 * 0.09 / math.sqrt(200))
 
 
 def test_equal_workers_are_at_no_distance_and_one_without_a_number_asks_for_a_round() -> None:
     schedule = asked(1e-3, 4)
-    schedule.look([torch.randn(1, 10_000).mul(100).expand(4, -1).contiguous()], 0)
+    schedule.start_estimate([torch.randn(1, 10_000).mul(100).expand(4, -1).contiguous()], 0)
     assert schedule(1).idle
     assert schedule.distance < 1e-3
     flat = torch.zeros(4, 100)
     flat[2, 7] = math.nan
-    schedule.look([flat], 1)
+    schedule.start_estimate([flat], 1)
     assert not schedule(2).idle
 
 
@@ -67,7 +67,7 @@ def test_rounds_come_in_their_order_and_none_is_left_out() -> None:
     schedule = Schedule(above(1.0, inner), Memory(8))
     begun = []
     for step in range(12):
-        schedule.look([torch.arange(8.0).unsqueeze(1) * (1 if step % 3 else 0)], step)
+        schedule.start_estimate([torch.arange(8.0).unsqueeze(1) * (1 if step % 3 else 0)], step)
         if not schedule(step + 1).idle:
             begun.append(schedule(step + 1))
     assert begun == [inner(k) for k in range(8)]
@@ -172,7 +172,7 @@ def test_a_run_goes_on_as_if_it_had_not_been_interrupted(order: str) -> None:
 def test_looking_at_the_next_round_decides_nothing() -> None:
     inner = build("one_peer_exponential", 4)
     schedule = Schedule(above(1.0, inner), Memory(4))
-    schedule.look([torch.arange(4.0).unsqueeze(1).contiguous()], 0)
+    schedule.start_estimate([torch.arange(4.0).unsqueeze(1).contiguous()], 0)
     assert [schedule.peek(1) for _ in range(3)] == [inner(0)] * 3
     assert schedule(1) == inner(0) == schedule.peek(1)
     assert schedule.peek(2) == inner(1)
@@ -185,7 +185,7 @@ def test_a_round_that_is_idle_by_itself_is_begun_again_too() -> None:
         schedule = Schedule(above(1.0, inner), Memory(4))
         begun = []
         for step in range(6):
-            schedule.look(flat, step)
+            schedule.start_estimate(flat, step)
             begun.append(schedule(step + 1))
             if step + 1 == stop:
                 state = schedule.state_dict(stop, combined=False)

@@ -14,8 +14,8 @@ import torch.distributed as dist
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport.background import Background
-from hf_decentral.transport.groups import Groups, with_gloo
-from hf_decentral.transport.parts import Parts, destroy_group
+from hf_decentral.transport.groups import Groups, add_gloo_backend
+from hf_decentral.transport.layout import ShardLayout, destroy_group
 from hf_decentral.transport.processes import Processes, get_backend, get_comm_device
 from tests.processes import run
 
@@ -46,12 +46,12 @@ def test_a_real_group():
 
 
 def _without_a_cpu_backend(rank):
-    assert with_gloo() is None
+    assert add_gloo_backend() is None
     transport = Processes(20)
     dist.get_backend_config = lambda group=None: "cuda:nccl"
-    assert with_gloo() == "cpu:gloo,cuda:nccl"
+    assert add_gloo_backend() == "cpu:gloo,cuda:nccl"
     os.environ["GLOO_SOCKET_IFNAME"] = "nowhere0"
-    assert with_gloo() is None
+    assert add_gloo_backend() is None
     with pytest.raises(LaunchError, match="GLOO_SOCKET_IFNAME"):
         transport.broadcast_(torch.ones(1))
 
@@ -63,7 +63,7 @@ def test_gloo_is_added_to_nccl_only_where_it_connects():
 def _released(rank):
     process, kept, counts = psutil.Process(), [], []
     for averaging in ("plain", "int4", "plain", "int4"):
-        groups = Groups.open(Parts.along(None), timedelta(seconds=20))
+        groups = Groups.open(ShardLayout.from_mesh(None), timedelta(seconds=20))
         transport = Processes(20, groups=groups)
         del groups
         optimizer = torch.optim.SGD(torch.nn.Linear(8, 8).parameters())

@@ -13,7 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral import decentralize, gossip
 from hf_decentral.bench.models import EmulatedGPT2
 from hf_decentral.codecs import tiles
-from hf_decentral.engine import attach, handshake
+from hf_decentral.engine import attach
+from hf_decentral.engine import step as gossip_step
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import Processes, background, collectives
@@ -97,7 +98,7 @@ def billion(topology, **options):
     with (
         stand_in_gpu() as gpu,
         patch.object(attach, "check_parameters"),
-        patch.object(handshake, "check_parameters"),
+        patch.object(gossip_step, "check_parameters"),
     ):
         handle = gossip(decentralize(optimizer, topology, hosts=APART, **options))
         optimizer.step()

@@ -1,5 +1,4 @@
-"""Workers of several processes: each holds a part of the model, as FSDP2 or tensor parallelism cut it, and
-talks to those that hold the same part of the other workers."""
+"""Map ranks to workers and shards, and create process groups among the ranks that hold the same shard."""
 
 from __future__ import annotations
 
@@ -23,24 +22,24 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Parts:
-    """Which process holds which part of which worker.
+class ShardLayout:
+    """Which rank holds which shard of which worker, under FSDP2 or tensor parallelism.
 
     Attributes:
-        ranks: the processes that hold a part, in the order of their workers, for each part.
-        part: the one of this process.
+        ranks: for each shard, the ranks that hold it, in the order of their workers.
+        shard: the index of this process's shard.
     """
 
     ranks: tuple[tuple[int, ...], ...]
-    part: int
+    shard: int
 
     @classmethod
-    def along(cls, mesh: DeviceMesh | None) -> Parts:
-        """The parts of workers that stand along an axis of a mesh; without one, each process is a worker.
+    def from_mesh(cls, mesh: DeviceMesh | None) -> ShardLayout:
+        """Return the layout for a mesh axis that runs across the workers; None makes each process a worker.
         Collective.
 
         Raises:
-            ParameterError: not one axis, or processes whose workers have different numbers of them.
+            ParameterError: the mesh has several axes, or its workers have different numbers of processes.
         """
         if mesh is None:
             return cls((tuple(range(dist.get_world_size())),), 0)
@@ -48,17 +47,17 @@ class Parts:
             axes: tuple[Any, ...] = mesh.mesh_dim_names or tuple(range(mesh.ndim))
             raise ParameterError(
                 f"mesh= has the axes {', '.join(map(repr, axes))}",
-                "expected one axis, along which the workers stand",
+                "expected one axis, which runs across the workers",
                 "name it, as in decentralize(optimizer, mesh=mesh['replicate'])",
             )
         own: tuple[int, ...] = tuple(sorted(mesh.mesh.tolist()))
-        everybodys = [own] * dist.get_world_size()
-        if _all_take_part(mesh):  # those whom the mesh leaves out would never come here
-            everybodys = gather(own)
-        ranks = tuple(sorted(set(everybodys)))
-        everybody = sorted(rank for part in ranks for rank in part)
-        if len(set(map(len, ranks))) > 1 or everybody != list(range(dist.get_world_size())):
-            shown = "; ".join(", ".join(map(str, part)) for part in ranks)
+        gathered = [own] * dist.get_world_size()
+        if _covers_all_ranks(mesh):  # ranks outside the mesh would never join this gather
+            gathered = gather(own)
+        ranks = tuple(sorted(set(gathered)))
+        covered = sorted(rank for shard in ranks for rank in shard)
+        if len(set(map(len, ranks))) > 1 or covered != list(range(dist.get_world_size())):
+            shown = "; ".join(", ".join(map(str, shard)) for shard in ranks)
             raise ParameterError(
                 f"the processes that would average with each other are {shown}",
                 f"expected workers with equally many of the {dist.get_world_size()} processes",
@@ -75,29 +74,29 @@ class Parts:
 
     @property
     def workers(self) -> tuple[tuple[int, ...], ...]:
-        """The processes of each worker."""
+        """The ranks of each worker."""
         return tuple(zip(*self.ranks, strict=True))
 
-    def group(
-        self, together: Iterable[Iterable[int]], timeout: timedelta | None, backend: str | None = None
+    def new_group(
+        self, members: Iterable[Iterable[int]], timeout: timedelta | None, backend: str | None = None
     ) -> Any:
-        """That of this process, of the process groups which each part has for several groups of workers; None
-        where its worker is in none of them. Collective."""
-        groups = [[part[worker] for worker in workers] for workers in together for part in self.ranks]
-        return own_group(groups, timeout, backend)
+        """Create a process group per shard for each set of workers; return this rank's, or None.
+        Collective."""
+        groups = [[shard[worker] for worker in workers] for workers in members for shard in self.ranks]
+        return new_own_group(groups, timeout, backend)
 
 
-def _all_take_part(mesh: DeviceMesh) -> bool:
-    """False where an axis is that of a mesh which has not all processes."""
+def _covers_all_ranks(mesh: DeviceMesh) -> bool:
+    """Return False if this axis belongs to a mesh that leaves out some ranks."""
     whole = getattr(mesh, "_get_root_mesh", lambda: mesh)()
     return whole.ndim == 1 or whole.size() == dist.get_world_size()
 
 
-def own_group(
-    together: Sequence[Sequence[int]], timeout: timedelta | None, backend: str | None = None
+def new_own_group(
+    members: Sequence[Sequence[int]], timeout: timedelta | None, backend: str | None = None
 ) -> Any:
-    """The group of this process, of several that all processes make; None where it is in none. Collective."""
-    groups = [dist.new_group(list(ranks), timeout=timeout, backend=backend) for ranks in together]
+    """Create a process group for each list of ranks; return this rank's, or None. Collective."""
+    groups = [dist.new_group(list(ranks), timeout=timeout, backend=backend) for ranks in members]
     return next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
 
 

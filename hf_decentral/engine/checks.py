@@ -1,0 +1,152 @@
+"""Refuse parameters and sharded models that cannot be exchanged, before training starts."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import cache
+from itertools import pairwise
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from hf_decentral.engine.parameters import is_dtensor, to_local
+from hf_decentral.errors import ParameterError
+
+logger = logging.getLogger(__name__)
+
+Describe = Callable[[Tensor], str]
+"""Returns a parameter's name for error messages."""
+
+
+def check_parameters(
+    params: Sequence[Tensor], stack: int, name: Describe, shard_group: Sequence[int]
+) -> None:
+    """Check that every parameter can be exchanged.
+
+    Args:
+        stack: size of the parameters' leading worker axis; 0 if a process holds one worker.
+        name: returns a parameter's name for error messages.
+        shard_group: the ranks over which a parameter may be sharded.
+
+    Raises:
+        ParameterError: a parameter is lazy, sparse, overlaps another, or is sharded across workers.
+    """
+    for p in params:
+        if getattr(p, "_fsdp_flattened", False):
+            advice = "use fully_shard(module, mesh=...), which is FSDP2, and mesh= of decentralize()"
+            raise _make_unsupported_error(name(p), "flattened by FullyShardedDataParallel", advice)
+        _check_sharded_in_worker(p, name, shard_group)
+        if torch.nn.parameter.is_lazy(p) or p.device.type == "meta":
+            advice = "run one forward pass, or load the weights, before decentralize()"
+            raise _make_unsupported_error(name(p), "not initialized yet", advice)
+        own = to_local(p).data
+        if p.layout != torch.strided or type(own) is not Tensor:
+            kind = str(p.layout) if p.layout != torch.strided else f"a {type(own).__name__}"
+            raise _make_unsupported_error(name(p), kind, "decentralize plain parameters only")
+        if stack and (p.dim() == 0 or p.shape[0] != stack):
+            raise ParameterError(
+                f"{name(p)} has shape {list(p.shape)}",
+                f"with {stack} workers in one process the first axis of every parameter has {stack} entries",
+                "stack the workers' parameters with torch.stack",
+            )
+    _check_no_partial_overlap([(to_local(p), name(p)) for p in params])
+
+
+def _check_sharded_in_worker(p: Tensor, name: Describe, shard_group: Sequence[int]) -> None:
+    """Check that a parameter is sharded only over the processes of its own worker."""
+    processes = sorted(p.device_mesh.mesh.flatten().tolist()) if is_dtensor(p) else []
+    if not set(processes) <= set(shard_group):
+        raise ParameterError(
+            f"{name(p)} is spread over the processes {', '.join(map(str, processes))}",
+            f"expected only those of its worker, which is {', '.join(map(str, shard_group))} here",
+            "make mesh = init_device_mesh(device, (workers, devices), mesh_dim_names=('replicate', "
+            "'shard')), shard with fully_shard(module, mesh=mesh['shard']), and pass mesh=mesh['replicate']",
+        )
+
+
+def _check_no_partial_overlap(params: Sequence[tuple[Tensor, str]]) -> None:
+    spans: dict[tuple[int, int], tuple[Tensor, str]] = {}
+    for p, name in params:
+        if p.numel():
+            first, other = spans.setdefault((p.data_ptr(), p.data_ptr() + _count_span_bytes(p)), (p, name))
+            if (first.shape, first.stride(), first.dtype) != (p.shape, p.stride(), p.dtype):
+                raise _make_overlap_error(other, name)  # a transposed view of the other
+    ordered = sorted(spans)
+    for before, after in pairwise(ordered):
+        if after[0] < before[1]:
+            raise _make_overlap_error(spans[before][1], spans[after][1])
+
+
+def _count_span_bytes(p: Tensor) -> int:
+    """Return the bytes from a tensor's first element to the end of its last."""
+    last = sum((n - 1) * stride for n, stride in zip(p.shape, p.stride(), strict=True))
+    return (last + 1) * p.element_size()
+
+
+def _make_unsupported_error(name: str, what: str, advice: str) -> ParameterError:
+    """Return the error for a parameter that cannot be exchanged."""
+    return ParameterError(f"{name} is {what}", "expected a dense tensor of its own", advice)
+
+
+def _make_overlap_error(first: str, second: str) -> ParameterError:
+    """Return the error for two parameters whose memory partly overlaps."""
+    return ParameterError(
+        f"{first} and {second} share a part of their memory",
+        "parameters either share all of their memory (tied weights) or nothing",
+        "give one of them memory of its own (parameter.data = parameter.data.clone())",
+    )
+
+
+def check_sharded_model(
+    model: nn.Module | None, trained: Sequence[Tensor], shard_group: Sequence[int]
+) -> None:
+    """Check that the processes of a worker can train their model together.
+
+    Args:
+        model: the model, if it was given.
+        trained: the parameters of the optimizer.
+        shard_group: the processes of this worker.
+
+    Raises:
+        ParameterError: the model is missing, the optimizer was created before sharding, or a sharded layer
+            has sparse gradients.
+    """
+    if len(shard_group) < 2:
+        return
+    if model is None:
+        raise ParameterError(
+            "mesh= was given without model=",
+            "expected the model too: after an evaluation FSDP2 would otherwise keep stale gathered weights",
+            "call decentralize(optimizer, model=model, mesh=...)",
+        )
+    present = {id(p) for p in model.parameters()}
+    if not all(id(p) in present for p in trained):
+        raise ParameterError(
+            "the optimizer trains parameters that are not the model's",
+            "expected those that the model has now: fully_shard() and parallelize_module() give it new ones",
+            "shard the model first, then make the optimizer of model.parameters(), then call decentralize()",
+        )
+    for name, module in model.named_modules():
+        if getattr(module, "sparse", False) is True and any(
+            map(is_dtensor, module.parameters(recurse=False))
+        ):
+            raise ParameterError(
+                f"the layer {name!r} is sharded and has sparse gradients",
+                "expected dense ones, since FSDP2 cannot reduce others",
+                "make it with sparse=False, or leave it out with fully_shard(..., ignored_params=...)",
+            )
+    if dist.get_rank() == 0 and not any(map(is_dtensor, trained)):
+        _warn_not_sharded(len(shard_group))
+
+
+@cache
+def _warn_not_sharded(processes: int) -> None:
+    logger.warning(
+        "no parameter is sharded, so that each of the %d processes of a worker sends the whole model, and "
+        "DistributedDataParallel(model, process_group=mesh['shard'].get_group()) must average its gradients. "
+        "fully_shard(model, mesh=mesh['shard'], reshard_after_forward=False) trains the same, and each "
+        "process sends its part.",
+        processes,
+    )

@@ -1,0 +1,85 @@
+"""Observe the communication that DistributedDataParallel does outside any communication hook.
+
+Before a forward pass it broadcasts buffers and, once, the order of its buckets; that is also the first place
+where the arguments of ``model.join()`` can be seen. At the end of backward it waits for its All-Reduce, which
+is timed without a communication hook, since a hook would change its rounding.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo
+from torch.autograd import Variable
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral.transport.stopwatch import Stopwatch
+
+logger = logging.getLogger(__name__)
+MakeContext = Callable[[], AbstractContextManager[None]]
+
+
+def wrap_pre_forward(model: nn.Module, make_context: MakeContext) -> None:
+    """Run DDP's work before each forward pass inside ``make_context()``; ignore other models."""
+    if not isinstance(model, DistributedDataParallel):
+        model = getattr(model, "_orig_mod", model)  # of torch.compile
+    # The Python reducer sends nothing here, and is compiled into the model's graph.
+    if isinstance(model, DistributedDataParallel) and not getattr(model, "_use_python_reducer", False):
+        vars(model)["_pre_forward"] = _PreForward(model, make_context)
+
+
+class _PreForward:
+    """A wrapper of DDP's ``_pre_forward``; a forward hook could not replace its exceptions."""
+
+    def __init__(self, model: DistributedDataParallel, make_context: MakeContext) -> None:
+        # Weak, so that DDP's buckets are freed with its last reference.
+        self._model, self._make_context = weakref.ref(model), make_context
+        self._original: Callable[..., Any] = type(model)._pre_forward
+        self._warned = False
+
+    @_disable_dynamo  # unlike torch.compiler.disable, it does not import the compiler here
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        model = self._model()
+        if not self._warned and _join_divides_wrongly(model):
+            self._warned = True
+            logger.warning(
+                "join(divide_by_initial_world_size=False) has no effect on a model with a communication "
+                "hook, such as int4 or bf16: workers that have finished count as zeros in the mean. "
+                "Use averaging='plain', or give all workers equally many batches."
+            )
+        with self._make_context():
+            return self._original(model, *args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (self._original, self._model())  # a copy of the model gets torch's own method
+
+
+def _join_divides_wrongly(model: Any) -> bool:
+    """Return whether ``join()`` asks for the mean of the remaining workers; DDP tells no hook how many."""
+    return not getattr(model, "_divide_by_initial_world_size", True) and bool(model._comm_hooks)
+
+
+def time_final_wait(loss: Tensor, stopwatch: Stopwatch) -> bool:
+    """Add the time that the next backward of ``loss`` waits for All-Reduce; return False if it cannot.
+
+    Autograd runs its callbacks in order, after the last gradient. DDP waits in one of them, so a callback
+    from the start of backward runs before that wait, and one that it queues in turn runs after.
+    """
+    compiled = torch.compiler.is_compiling() or torch._dynamo.config.compiled_autograd
+    if compiled or not loss.requires_grad:
+        return False
+    queue = Variable._execution_engine.queue_callback
+
+    def begin(_: Tensor) -> None:
+        hook.remove()
+        queue(lambda: queue(partial(stopwatch.add_since, stopwatch.mark())))
+
+    hook = loss.register_hook(begin)  # type: ignore[no-untyped-call]
+    return True

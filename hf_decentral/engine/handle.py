@@ -1,0 +1,218 @@
+"""The handle that ``gossip(optimizer)`` returns: the mean of all workers, counters and checkpoints."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from hf_decentral.averaging.base import Plan
+from hf_decentral.engine import consensus, registry
+from hf_decentral.engine.bucket import Buckets
+from hf_decentral.engine.checks import Describe
+from hf_decentral.engine.method_state import WeightLoads
+from hf_decentral.engine.parameters import find_fsdp_modules, get_trainable, reshard
+from hf_decentral.engine.step import GossipStep, Phase
+from hf_decentral.errors import wrong_checkpoint
+from hf_decentral.rounds import Round
+from hf_decentral.topology.base import Topology
+from hf_decentral.transport import Transport
+
+
+class Gossip(GossipStep):
+    """The handle of a decentralized optimizer. :class:`GossipStep` has its step and its other attributes.
+
+    Attributes:
+        process: the ID of the process that takes part in the run; a fork of it does not.
+    """
+
+    def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: Plan) -> None:
+        super().__init__(optimizer, name, transport, plan)
+        self.process = os.getpid()
+        self._remove_hooks: Callable[[], None] = lambda: None
+        registry.register(self)
+
+    def bind(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
+        """Record the model, and how to remove the hooks that call this handle."""
+        self._remove_hooks = remove_hooks
+        self._fsdp_modules = find_fsdp_modules(model)
+        self.named = model if self.plan.rules else None
+
+    def flush(self) -> None:
+        """Wait for the exchange in flight and apply it to the parameters; the next step then skips it."""
+        self.combine()
+
+    # ---- the mean of all workers ----
+
+    @torch.no_grad()
+    def distance(self) -> float:
+        """Return the consensus distance, the root mean square of ``||x_i - mean||``. Collective."""
+        return 0.0 if self._is_alone else consensus.compute_distance(self.buckets(), self.transport)
+
+    def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
+        """Return a context in which the model holds the mean of all workers. Collective."""
+        return consensus.averaged(model)
+
+    @torch.no_grad()
+    def average_parameters(self, model: nn.Module | None = None) -> None:
+        """Permanently give every worker the mean parameters, and a model's buffers too. Collective."""
+        if self._is_alone:
+            return
+        with torch.inference_mode(False):
+            self.combine()
+            self.discard()
+            reshard(self._fsdp_modules)
+            buckets = self._update_buckets()
+            for bucket in buckets:
+                bucket.put(self.transport.average_(bucket.values()))
+            if model is not None:
+                consensus.average_diverged(model, self.transport)
+            self._states.reset(buckets)
+            self._loads = None
+
+    def buckets(self) -> Buckets:
+        """Return the buckets, once no message is in flight."""
+        self.finish()
+        if self._buckets is not None and self._phase is Phase.IN_FLIGHT:
+            return self._buckets
+        with torch.inference_mode(False), torch.no_grad():
+            return self._update_buckets()
+
+    @contextmanager
+    def suspend(self) -> Iterator[None]:
+        """Forbid steps inside this context, in which the parameters are not this worker's own."""
+        before, self._suspended = self._suspended, True
+        try:
+            yield
+        finally:
+            self._suspended = before
+
+    # ---- counters and ownership ----
+
+    @property
+    def worker(self) -> int:
+        """This worker's index; the first one if the process holds several."""
+        return self.transport.local[0]
+
+    @property
+    def topology(self) -> Topology:
+        """The topology that the optimizer gossips on."""
+        return self.plan.topology
+
+    @property
+    def round(self) -> Round:
+        """The round that averages the current parameters."""
+        return self.topology(self.step) if self._schedule is None else self._schedule.peek(self.step)
+
+    @property
+    def sent_bytes(self) -> float:
+        """Bytes of parameters that this worker has sent so far."""
+        return self.transport.sent_bytes
+
+    @property
+    def waited_seconds(self) -> float:
+        """Seconds that this worker has waited for its neighbours so far."""
+        return self.transport.waited_seconds
+
+    @property
+    def exchanged(self) -> list[Tensor]:
+        """The parameters that this handle exchanges."""
+        if self._is_alone:
+            return []
+        return get_trainable(self.optimizer) if self._buckets is None else self._buckets.params
+
+    def owns(self, params: set[int]) -> bool:
+        """Return whether this handle exchanges any of these parameters, given by ``id``."""
+        return any(id(p) in params for p in self.exchanged)
+
+    def retire(self) -> None:
+        """Stop exchanging, because another optimizer trains these parameters from now on."""
+        self.discard()
+        self._retired = True
+        registry.unregister(self)
+
+    def remove(self) -> None:
+        """Make the optimizer an ordinary one again, which does not average.
+
+        The exchange in flight is still applied, unless it is delayed by several steps. To continue from the
+        mean, first call :meth:`average_parameters` on every worker.
+        """
+        if self.lost is None:
+            self.combine()
+            self.discard()
+        self._remove_hooks()
+        delattr(self.optimizer, registry.HANDLE)
+        registry.unregister(self)
+
+    # ---- checkpoints ----
+
+    def before_weights_load(self) -> None:
+        """Record the weights before a load, if the averaging method must restart when they change."""
+        if self.plan.method.restart is not None and not self._suspended:
+            self._loads = self._loads or WeightLoads()
+            self._loads.record(self._buckets or ())
+
+    def after_weights_load(self) -> None:
+        """Discard the exchange in flight, which carries the weights from before the load."""
+        if self._phase is Phase.IN_FLIGHT:
+            self.discard()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this worker's state for resuming the rounds exactly. It does not communicate."""
+        combined = self._phase is Phase.COMBINED
+        in_flight = dict(self._to_resend)
+        replaced = [] if self._loads is None else self._loads.find_replaced()
+        states = self._states.state_dict() if self.gave_up is None else None  # else neighbours may disagree
+        # Inside averaged() the checkpoint holds the mean, for which nothing is in flight.
+        for index, bucket in enumerate((not self._suspended and self._buckets) or ()):
+            # Save what was sent only if it may differ from the parameters, which are saved anyway.
+            if bucket.begun is not None and (self.plan.late_by or bucket.is_modified()):
+                in_flight[index] = {"begun": bucket.begun, "sent": bucket.x}
+        return {
+            "step": self.step,
+            "combined": combined,
+            "schedule": {} if self._schedule is None else self._schedule.state_dict(self.step, combined),
+            "topology": self.plan.topology.name,
+            "averaging": self.plan.averaging,
+            "bucket_mb": self.plan.bucket_mb,
+            "delay": self.plan.delay,
+            "states": states,
+            "under_way": in_flight,
+            "skipped": self.skipped,
+            **({"replaced": replaced} if replaced else {}),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of :meth:`state_dict`; the next step sends the pending round again.
+
+        Raises:
+            MismatchError: it was saved with other settings.
+        """
+        plan, states = self.plan, state.get("states") or ()
+        in_flight = state.get("under_way", {})
+        for name, matters in (
+            ("averaging", True),
+            ("bucket_mb", any(states) or in_flight),  # the state is stored by bucket
+            ("delay", in_flight),
+        ):
+            before, now = state.get(name, getattr(plan, name)), getattr(plan, name)
+            if matters and before != now and str(before).replace(" ", "") != str(now).replace(" ", ""):
+                raise wrong_checkpoint(f"{name} {before!r}", f"{name} {now!r}")
+        self.discard()
+        self.step = int(state.get("step", 0))
+        self.skipped = int(state.get("skipped", 0))
+        self._to_resend = {int(k): {**saved, "sent": saved["sent"].clone()} for k, saved in in_flight.items()}
+        self._loads = WeightLoads(list(state.get("replaced", ())))
+        if self._schedule is not None:
+            self._schedule.load_state_dict(state.get("schedule", {}))
+        self._states.load_state_dict(state.get("states"))
+        if self._states.needs_average:
+            self._buckets = None  # new buckets start from the mean of all workers
+        elif self._buckets is not None:
+            self._states.prepare(self._buckets)
+        self._phase = Phase.COMBINED if state.get("combined") else Phase.READY

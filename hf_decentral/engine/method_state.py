@@ -1,0 +1,173 @@
+"""Keep an averaging method's state for each bucket, and detect loaded weights that outdate it."""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from hf_decentral.averaging import State
+from hf_decentral.averaging.base import Plan, no_complex
+from hf_decentral.codecs.base import FEW_BYTES
+from hf_decentral.engine.bucket import Bucket, Buckets
+from hf_decentral.engine.parameters import to_local
+from hf_decentral.errors import wrong_checkpoint
+from hf_decentral.topology.traffic import count_mean_sent
+
+logger = logging.getLogger(__name__)
+
+
+class MethodStates:
+    """The averaging method's :class:`State` for each bucket of one optimizer.
+
+    Args:
+        plan: holds the averaging method and its topology.
+        workers: the indices of the workers in this process.
+    """
+
+    def __init__(self, plan: Plan, workers: tuple[int, ...]) -> None:
+        self._plan = plan
+        self._workers = workers
+        self.states: list[State] = []
+        self._missing = False
+
+    @property
+    def needs_average(self) -> bool:
+        """Whether a checkpoint lacked the state, so that workers must average before creating it."""
+        return self._missing and not self.stateless
+
+    @property
+    def stateless(self) -> bool:
+        """Whether no method keeps state, so that new buckets need not start from equal weights."""
+        return all(plan.method.prepare is None for plan in (self._plan, *self._plan.others.values()))
+
+    def clear(self) -> None:
+        """Drop all state."""
+        self.states = []
+        self._missing = False
+
+    def prepare(self, buckets: Buckets) -> None:
+        """Create or validate each bucket's state; creating it needs equal weights on all workers.
+
+        Raises:
+            MismatchError: the loaded state belongs to other parameters or to another topology.
+            SettingsError: the parameters are complex, and the method needs real ones.
+        """
+        plans = [self._plan.of(bucket.rule) for bucket in buckets]
+        if any(plan.method.real and b.x.is_complex() for plan, b in zip(plans, buckets, strict=True)):
+            raise no_complex()
+        if self.stateless:
+            self.states = [State() for _ in buckets]
+            return
+        loaded = any(self.states)
+        if loaded and len(self.states) != len(buckets):
+            raise wrong_checkpoint(f"{len(self.states)} buckets", f"{len(buckets)}")
+        if not loaded:
+            self.states = [State() for _ in buckets]
+        for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
+            if plan.method.prepare is None:
+                continue
+            state.local.workers = self._workers
+            bucket.fill()
+            x, known = bucket.x, set(state)
+            state.update(
+                {name: _move_to_bucket(x, item) for name, item in state.items() if isinstance(item, Tensor)}
+            )
+            plan.method.prepare(x, plan.topology.repeated() or (), bucket.layout, state)
+            if loaded and known and set(state) != known:  # diverged workers cannot start new state
+                raise wrong_checkpoint("another topology", f"topology {plan.topology.name!r}")
+        if not self._workers[0]:
+            for rule in {bucket.rule for bucket in buckets}:
+                pairs = zip(buckets, self.states, strict=True)
+                _warn_if_larger(self._plan.of(rule), [pair for pair in pairs if pair[0].rule == rule])
+
+    def reset(self, buckets: Buckets) -> None:
+        """Replace the state by a new one, after the workers' weights were made equal."""
+        self.clear()
+        self.prepare(buckets)
+
+    def state_dict(self) -> list[dict[str, Any]]:
+        """Return each bucket's state for a checkpoint."""
+        return [dict(state) for state in self.states]
+
+    def load_state_dict(self, states: list[dict[str, Any]] | None) -> None:
+        """Restore the result of :meth:`state_dict`; None means that the checkpoint has no state."""
+        self._missing, states = states is None, states or []
+        self.states = [
+            State({name: item.clone() if isinstance(item, Tensor) else item for name, item in items.items()})
+            for items in states
+        ]
+
+
+def _warn_if_larger(plan: Plan, buckets: Sequence[tuple[Bucket, State]]) -> None:
+    """Warn if the messages of a round take more bytes than the parameters themselves would."""
+    message, parameter_bytes = plan.method.message, sum(bucket.x[0].nbytes for bucket, _ in buckets)
+    active = plan.topology.active()
+    if message is None or parameter_bytes < FEW_BYTES or not active:
+        return
+    message_bytes = sum(message(bucket.x, state) for bucket, state in buckets)
+    coded = message_bytes * count_mean_sent(plan.topology, active, coded=True)
+    plain = parameter_bytes * count_mean_sent(plan.topology, active)
+    if coded > plain:
+        _log_larger_messages(plan.averaging, plan.topology.name, coded / 1e6, plain / 1e6)
+
+
+@cache
+def _log_larger_messages(averaging: str, topology: str, coded: float, plain: float) -> None:
+    logger.warning(
+        "averaging %r with topology %r sends %.3g MB per worker and round, where 'plain' would send %.3g MB: "
+        "compressed messages cannot be summed in transit, so a worker sends one to each neighbour. Use "
+        "averaging 'plain', or a topology with fewer neighbours, such as 'one_peer_exponential'.",
+        averaging,
+        topology,
+        coded,
+        plain,
+    )
+
+
+def _move_to_bucket(x: Tensor, item: Tensor) -> Tensor:
+    """Return a state tensor on the device of its bucket, after checking its shape."""
+    directions = item.dim() == 3 and len(item) == len(x)  # the method checks their other axes
+    if not directions and item.shape != x.shape and item.shape != (len(x), x.shape[1] + 1):
+        raise wrong_checkpoint(f"a bucket of {list(item.shape)}", f"one of {list(x.shape)}")
+    return item.to(x.device)
+
+
+class WeightLoads:
+    """Detects whether ``model.load_state_dict`` has replaced the weights between two steps.
+
+    It compares checksums, so weights that are swapped out and back count as unchanged.
+
+    Args:
+        restored: the result of :meth:`find_replaced` in the optimizer state that was just loaded.
+            Weights that are loaded before the next step then belong to that state.
+    """
+
+    def __init__(self, restored: list[int] | None = None) -> None:
+        self._restored = restored
+        self._before: list[tuple[Bucket, int]] = []
+
+    def record(self, buckets: Sequence[Bucket]) -> None:
+        """Record the buckets' checksums before weights are loaded."""
+        if self._restored is None and not self._before:
+            self._before = [(bucket, _compute_checksum(bucket)) for bucket in buckets]
+
+    def find_replaced(self) -> list[int]:
+        """Return the indices of the buckets whose weights differ from those before the first load."""
+        return self._restored or [
+            k for k, (b, before) in enumerate(self._before) if _compute_checksum(b) != before
+        ]
+
+
+def _compute_checksum(bucket: Bucket) -> int:
+    total = 0
+    for same in bucket.tied:
+        values = to_local(same[0]).detach().cpu().contiguous().view(-1)
+        if values.numel():
+            total = zlib.crc32(values.view(torch.uint8).numpy().data, total)
+    return total

@@ -1,0 +1,121 @@
+"""Access the parameters and gradients of an optimizer, whether or not FSDP2 has sharded them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from math import prod
+from typing import TYPE_CHECKING, Any, TypeGuard, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from hf_decentral.averaging.rules import is_worker_local
+
+if TYPE_CHECKING:
+    from torch.distributed.fsdp import FSDPModule
+    from torch.distributed.tensor import DTensor
+
+_MAX_ELEMENT_BYTES = 16  # complex128
+
+
+def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:
+    """Return whether a tensor is a DTensor, of which this process may hold only a shard."""
+    return hasattr(tensor, "device_mesh")  # its class takes most of a second to import
+
+
+def to_local(tensor: Tensor) -> Tensor:
+    """Return the local shard of a DTensor without copying it, and any other tensor unchanged."""
+    if is_dtensor(tensor):
+        with torch.no_grad():
+            return tensor.to_local()
+    return tensor
+
+
+def count_copies(p: Tensor, shard_count: int) -> int:
+    """Return how many of a worker's ``shard_count`` processes hold the same shard of a parameter."""
+    if not is_dtensor(p):
+        return shard_count
+    sharded_axes = [axis for axis, placement in enumerate(p.placements) if not placement.is_replicate()]
+    return shard_count // prod(map(p.device_mesh.size, sharded_axes))
+
+
+def is_dense(p: Tensor) -> bool:
+    """Return whether a tensor fills its memory without gaps, in any order of axes."""
+    expected = 1
+    for stride, n in sorted((s, n) for s, n in zip(p.stride(), p.shape, strict=True) if n > 1):
+        if stride != expected:
+            return False
+        expected *= n
+    return True
+
+
+def find_fsdp_modules(model: nn.Module | None) -> list[FSDPModule]:
+    """Return the submodules that FSDP2 has sharded."""
+    modules = model.modules() if model is not None else ()
+    # Avoid importing FSDPModule, which takes most of a second.
+    return [cast("FSDPModule", module) for module in modules if hasattr(module, "set_reshard_after_forward")]
+
+
+def reshard(modules: Iterable[FSDPModule]) -> None:
+    """Free the parameters that FSDP2 left gathered after an evaluation; call it before writing to shards."""
+    for module in modules:
+        module.reshard()
+
+
+def get_params(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters of all groups of an optimizer."""
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def get_trainable(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters that an optimizer trains and averages, in the same order on every worker."""
+    return [p for p in get_params(optimizer) if p.requires_grad and not is_worker_local(p)]
+
+
+def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> list[nn.Module]:
+    """Return the models that have parameters of this optimizer."""
+    own = {id(p) for p in get_params(optimizer)}
+    return [model for model in models if any(id(p) in own for p in model.parameters())]
+
+
+def count_trained_bytes(optimizer: Optimizer, widest: int = _MAX_ELEMENT_BYTES) -> int:
+    """Return the local bytes of the trainable parameters, counting at most ``widest`` per element."""
+    params = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
+    return sum(to_local(p).numel() * min(p.element_size(), widest) for p in params)
+
+
+def get_gradients(optimizer: Optimizer) -> list[Tensor]:
+    """Return the local shards of all gradients that are not None."""
+    return [
+        to_local(p.grad) for group in optimizer.param_groups for p in group["params"] if p.grad is not None
+    ]
+
+
+@torch.no_grad()
+def unscale_gradients(optimizer: Optimizer) -> None:
+    """Divide the gradients by GradScaler's scale, or drop them if it found an overflow."""
+    found_inf, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)
+    if found_inf is not None and bool(found_inf):
+        drop_gradients(optimizer)
+    elif scale is not None:
+        torch._foreach_mul_(get_gradients(optimizer), 1.0 / float(scale))
+    if found_inf is not None or scale is not None:
+        # Otherwise a fused optimizer would unscale again.
+        optimizer.found_inf = optimizer.grad_scale = None  # type: ignore[attr-defined]
+
+
+def drop_gradients(optimizer: Optimizer) -> None:
+    """Set all gradients to None, so that the optimizer's step does nothing."""
+    for group in optimizer.param_groups:
+        for p in group["params"]:
+            p.grad = None
+
+
+@torch.no_grad()
+def all_finite(tensors: list[Tensor]) -> bool:
+    """Return whether all elements of these tensors are finite."""
+    dense = [t._values() if t.is_sparse else t for t in tensors if t.numel()]
+    # The Euclidean norm is nine times faster than the maximum norm, but may overflow on finite values.
+    norms = torch._foreach_norm(dense) if dense else ()
+    return all(bool(n.isfinite()) or bool(t.isfinite().all()) for n, t in zip(norms, dense, strict=True))

@@ -1,0 +1,81 @@
+"""Keep track of this process's :class:`~hf_decentral.engine.Gossip` handles, without importing gossip."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+import weakref
+from itertools import count
+from typing import Any
+
+import torch.distributed as dist
+
+from hf_decentral.errors import DecentralizedError
+
+logger = logging.getLogger(__name__)
+
+HANDLE = "_hf_decentral_gossip"
+"""The attribute of a decentralized optimizer that holds its handle."""
+
+_EXIT_WAIT_SECONDS = 60.0  # for a neighbour that is still computing its last step
+_serial = count()
+# Numbered in order of creation, which is the same on every worker.
+_handles: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+
+
+def register(handle: Any) -> None:
+    """Add a handle to the registry, without keeping it alive."""
+    _handles[handle] = next(_serial)
+
+
+def unregister(handle: Any) -> None:
+    """Remove a handle from the registry."""
+    _handles.pop(handle, None)
+
+
+def list_handles() -> list[Any]:
+    """Return all handles, oldest first."""
+    return sorted(_handles, key=_handles.__getitem__)
+
+
+def number_handles() -> dict[int, Any]:
+    """Return all handles, oldest first, keyed by a number that is the same on every worker."""
+    return {_handles[handle]: handle for handle in list_handles()}
+
+
+def find_handle(optimizer: Any) -> Any:
+    """Return an optimizer's handle, also through wrappers that keep it as ``.optimizer``; else None."""
+    while optimizer is not None:
+        if (handle := getattr(optimizer, HANDLE, None)) is not None:
+            return handle
+        optimizer = getattr(optimizer, "optimizer", None)
+    return None
+
+
+def notify_rules_changed() -> None:
+    """Make every handle check at its next step which parameters it exchanges."""
+    for handle in list_handles():
+        handle.invalidate_parameters()
+
+
+def _close_at_exit() -> None:
+    """Wait for the last round, and tell the other workers that this process ends normally."""
+    if getattr(sys, "last_type", None) is not None or not dist.is_initialized():
+        return  # after an exception the others must see a failure, not a normal end
+    # Skip handles that have failed, and those that a forked child has inherited.
+    handles = [handle for handle in list_handles() if handle.lost is None and handle.process == os.getpid()]
+    for handle in handles:
+        handle.transport.shorten_deadline(_EXIT_WAIT_SECONDS)
+    for handle in handles:
+        try:
+            if not any(transfer.held for transfer in handle.transfers.values()):  # held after a signal
+                handle.finish()
+            handle.transport.close(handle.step)
+        except DecentralizedError as error:
+            logger.warning("the last exchange did not arrive: %s", error)
+
+
+# At import, so that it runs after the exit handlers of a run, which may still communicate.
+atexit.register(_close_at_exit)
