@@ -37,7 +37,7 @@ def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
 
 def _check_stable(plan: Plan) -> None:
     topology = plan.topology
-    factor = _compute_growth(topology(0).matrix()) if topology.workers > 1 else 0.0
+    factor = compute_growth(topology(0).matrix()) if topology.workers > 1 else 0.0
     if not factor < 1 - _SLACK:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {topology.name!r}, under which it "
@@ -47,7 +47,7 @@ def _check_stable(plan: Plan) -> None:
         )
 
 
-def _compute_growth(weights: Tensor) -> float:
+def compute_growth(weights: Tensor) -> float:
     """Return the worst factor by which a step without gradients multiplies a difference between workers.
 
     That is the largest root of ``z^2 - 2 l z + l`` over the eigenvalues ``l`` of ``M`` without the mean; for
