@@ -1,4 +1,4 @@
-"""Ways to keep workers together, measured side by side; and a cluster measured, for the planner.
+"""The step-time benchmark, the calibration for the planner, and fault drills.
 
 ``hf-decentral bench`` and ``hf-decentral calibrate`` begin in :mod:`hf_decentral.bench.app`.
 """

@@ -1,4 +1,4 @@
-"""The entry of ``bench`` and ``calibrate``: start workers or be one, then show and write the result."""
+"""Entry point of ``bench`` and ``calibrate``: start the workers or run as one, then report the result."""
 
 from __future__ import annotations
 
@@ -11,85 +11,84 @@ import psutil
 
 from hf_decentral import files, pictures
 from hf_decentral.bench import launch, variants
-from hf_decentral.bench.launch import STARTED
-from hf_decentral.bench.namespaces import require
+from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
+from hf_decentral.bench.namespaces import check_requirements
 from hf_decentral.bench.settings import Benchmark, Calibration, Settings
 from hf_decentral.errors import LaunchError, SettingsError, out_of_range
 
-# Modules that need torch are imported where they are called: help and the answer to a typo come at once.
-_PROCESS_BYTES = 4e8  # of a worker with torch and transformers in it
+# Modules that need torch are imported inside functions, so that --help and flag errors are instant.
+_PROCESS_BYTES = 4e8  # memory of a worker that has imported torch and transformers
 
 
 def main(settings: Benchmark | Calibration, words: Sequence[str]) -> None:
-    """Measure, and show the result. Workers that are started here get the same ``words``."""
+    """Run the benchmark or calibration and report it. Workers started here get ``words`` as arguments."""
     if isinstance(settings, Calibration):
         check_out(Path(settings.out))
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
-        _work(settings)
+        _run_worker(settings)
         return
     with launch.ended_in_order():
-        _refuse(settings)
-        _report(settings).finish(settings, launch.start(settings, words))
+        _check_before_launch(settings)
+        _get_report_module(settings).finish(settings, launch.run_cli_workers(settings, words))
 
 
-def _report(settings: Settings) -> Any:
-    """The module that shows and writes what was measured."""
+def _get_report_module(settings: Settings) -> Any:
+    """Return the module that prints and writes the result for these settings."""
     from hf_decentral.bench import calibrate_report, report
 
     return calibrate_report if isinstance(settings, Calibration) else report
 
 
-def _work(settings: Benchmark | Calibration) -> None:
-    """Be one of the workers. Worker 0 writes its result for the process that started it, or shows it."""
+def _run_worker(settings: Benchmark | Calibration) -> None:
+    """Run as one worker. Worker 0 writes the result for the parent process, or else reports it."""
     from hf_decentral.bench import calibrate, measure
 
-    first, file = os.environ["RANK"] == "0", os.environ.get(STARTED)
+    first, file = os.environ["RANK"] == "0", os.environ.get(RESULT_FILE_VARIABLE)
 
-    def keep(raw: dict[str, Any]) -> None:
+    def save(raw: dict[str, Any]) -> None:
         if first and file is not None:
             files.write_json(Path(file), raw)
         elif first and isinstance(settings, Calibration):
             files.write_json(Path(settings.out), raw["measured"])
 
     if isinstance(settings, Calibration):
-        raw = calibrate.measure(settings, keep)
+        raw = calibrate.run_calibration(settings, save)
     else:
-        raw = measure.measure(settings)
+        raw = measure.run_benchmark(settings)
     if file is not None:
-        keep(raw)
+        save(raw)
     elif first:
-        _report(settings).finish(settings, raw)
+        _get_report_module(settings).finish(settings, raw)
 
 
-def _refuse(settings: Benchmark | Calibration) -> None:
-    """Say what cannot work before any worker is started."""
+def _check_before_launch(settings: Benchmark | Calibration) -> None:
+    """Raise for bad settings, unwritable files or too little memory, before any worker starts."""
     hosts, workers_per_host = settings.workers
     workers = hosts * workers_per_host
     if isinstance(settings, Benchmark):
-        variants.check(settings.names, hosts, workers_per_host)
+        variants.parse_variants(settings.names, hosts, workers_per_host)
         profile = None if settings.profile is None else f"{settings.profile}/trace.json"
         for path in filter(None, (settings.json, settings.png, profile)):
             files.check_writable(Path(path))
         if settings.png is not None:
-            pictures.figure(1, 1)  # an error before a long run if matplotlib is missing
-    settings.rates(hosts)
+            pictures.figure(1, 1)  # fail before the long run if matplotlib is missing
+    settings.get_link_rates(hosts)
     if settings.slow and max(settings.slow) >= workers:
         expected = f"workers from 0 to {workers - 1}"
         raise out_of_range("--slow-worker", max(settings.slow), expected, "lower it")
     if settings.link != "none":
-        require()
-    from hf_decentral.bench.models import COPIES, parameter_bytes
+        check_requirements()
+    from hf_decentral.bench.models import MEMORY_FACTOR, count_parameter_bytes
 
-    size = parameter_bytes(settings)
+    size = count_parameter_bytes(settings)
     if isinstance(settings, Benchmark) and settings.memory and settings.shapes != "real":
         size = settings.memory_mb * 2**20
-    needed, free = workers * (_PROCESS_BYTES + COPIES * size), psutil.virtual_memory().available
+    needed, free = workers * (_PROCESS_BYTES + MEMORY_FACTOR * size), psutil.virtual_memory().available
     if needed > free:
         raise LaunchError(
             f"{workers} workers need about {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free",
             "expected memory for a process, a model, its gradients and Adam's moments per worker",
-            "start fewer workers, take a smaller --model or fewer --parameter-bytes, or end what else fills "
-            "the memory",
+            "start fewer workers, take a smaller --model or fewer --parameter-bytes, or free some memory",
         )
 
 

@@ -25,8 +25,8 @@ class _Stop(BaseException):
     """Ends the script; not an Exception, so that the script's own handlers let it pass."""
 
 
-def _skip(*args: Any, **kwargs: Any) -> None:
-    """Replaces saving: a measurement must not overwrite the checkpoints of a real run."""
+def _skip_saving(*args: Any, **kwargs: Any) -> None:
+    """Do nothing instead of saving: a measurement must not overwrite a real run's checkpoints."""
 
 
 def _run_until_measured(words: Sequence[str], out: Path) -> None:
@@ -36,7 +36,7 @@ def _run_until_measured(words: Sequence[str], out: Path) -> None:
     def attach_measuring(plugin: DecentralizedPlugin, accelerator: Accelerator) -> DecentralizedPlugin:
         plugin._measure_only(str(out))
         plugins.append(attach(plugin, accelerator))
-        accelerator.save_state = _skip
+        accelerator.save_state = _skip_saving
         return plugin
 
     def stop_when_measured(*_: Any) -> None:
@@ -52,8 +52,8 @@ def _run_until_measured(words: Sequence[str], out: Path) -> None:
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
-        patch.object(Decentralized, "_save_together", _skip),
-        patch.object(UnmodifiedLoopPlugin, "_save_state", _skip),
+        patch.object(Decentralized, "_save_together", _skip_saving),
+        patch.object(UnmodifiedLoopPlugin, "_save_state", _skip_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_Stop),
     ):
@@ -64,16 +64,16 @@ def _run_until_measured(words: Sequence[str], out: Path) -> None:
                 raise
 
 
-def _modified(path: Path) -> int | None:
+def _get_mtime(path: Path) -> int | None:
     return path.stat().st_mtime_ns if path.exists() else None
 
 
 def measure(words: Sequence[str], out: Path) -> None:
-    """Measure a script, given with its arguments, and write the cluster file. Collective."""
+    """Run a script with its arguments until it is measured, and write the cluster file. Collective."""
     out = out.absolute()  # the script may change the directory
-    before = _modified(out)
+    before = _get_mtime(out)
     _run_until_measured(words, out)
-    if os.environ["RANK"] == "0" and _modified(out) == before:
+    if os.environ["RANK"] == "0" and _get_mtime(out) == before:
         raise LaunchError(
             f"the script ended and {out} was not written",
             f"expected a new run of at least {TRIAL} optimizer steps",

@@ -1,4 +1,4 @@
-"""Latency for kernels without netem: two tap devices, and threads that carry frames between them."""
+"""Emulate latency on kernels without netem: two tap devices, and threads that relay frames between them."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _FRAME_BYTES, _IDLE_SECONDS = 70_000, 0.1
 def delay_line(first: str, second: str, seconds: float) -> Iterator[None]:
     """Create two devices, joined like a veth pair; frames from the first to the second take ``seconds``."""
     stop = threading.Event()
-    with _tap(first) as near, _tap(second) as far:
+    with _open_tap(first) as near, _open_tap(second) as far:
         threads = [
-            threading.Thread(target=_carry, args=(*direction, stop), daemon=True)
+            threading.Thread(target=_relay_frames, args=(*direction, stop), daemon=True)
             for direction in ((near, far, seconds), (far, near, 0.0))
         ]
         for thread in threads:
@@ -40,7 +40,7 @@ def delay_line(first: str, second: str, seconds: float) -> Iterator[None]:
 
 
 @contextmanager
-def _tap(name: str) -> Iterator[int]:
+def _open_tap(name: str) -> Iterator[int]:
     import fcntl  # POSIX only, and every command imports this module
 
     with ExitStack() as stack:
@@ -51,13 +51,13 @@ def _tap(name: str) -> Iterator[int]:
         except OSError as error:
             raise LaunchError(
                 f"--latency was given, and this kernel offers neither netem nor tap devices ({error})",
-                "one of them delays the frames",
+                "one of them is needed to delay the frames",
                 "run `modprobe sch_netem`, give the container /dev/net/tun, or leave --latency out",
             ) from error
         yield file.fileno()
 
 
-def _carry(source: int, target: int, seconds: float, stop: threading.Event) -> None:
+def _relay_frames(source: int, target: int, seconds: float, stop: threading.Event) -> None:
     frames: deque[tuple[float, bytes]] = deque()  # with the time at which each is due
     while not stop.is_set():
         timeout = max(0.0, frames[0][0] - time.monotonic()) if frames else _IDLE_SECONDS

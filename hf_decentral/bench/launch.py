@@ -1,4 +1,4 @@
-"""Start one process per worker with torchrun's variables, on shaped hosts or loopback, and end them all."""
+"""Start and stop one process per worker, with torchrun's variables, on emulated hosts or loopback."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from hf_decentral.bench.namespaces import Namespaces
 from hf_decentral.bench.settings import Settings
 from hf_decentral.errors import LaunchError
 
-STARTED = "HF_DECENTRAL_BENCH"
-"""Set for workers that :func:`start` started: the file for worker 0's result."""
+RESULT_FILE_VARIABLE = "HF_DECENTRAL_BENCH"
+"""The environment variable with the path for worker 0's result. Only :func:`run_cli_workers` sets it."""
 
 _POLL_SECONDS, _GRACE_SECONDS = 0.05, 35.0  # time to save; torchrun ends its own workers after 30 s
 _LAST_LINES = 40
-_ENDS_WITH_PARENT = 1  # PR_SET_PDEATHSIG of linux/prctl.h
+_PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 
 
 def reserve_port() -> int:
@@ -39,37 +39,37 @@ def reserve_port() -> int:
 
 
 class Loopback:
-    """Hosts in name only: processes of this machine that talk over loopback."""
+    """Hosts without network emulation: local processes that communicate over loopback."""
 
     def __init__(self, hosts: int) -> None:
         self.hosts = hosts
 
     @property
     def rendezvous(self) -> dict[str, str]:
-        """The variables by which workers find each other."""
+        """The environment variables with which workers find each other."""
         return {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port()), "GLOO_SOCKET_IFNAME": "lo"}
 
     def inside(self, host: int, command: Sequence[str]) -> list[str]:
-        """The command as it is."""
+        """Return the command unchanged: loopback hosts need no wrapper."""
         return list(command)
 
 
 Hosts = Namespaces | Loopback
-"""Where workers run."""
+"""The kinds of hosts on which workers can be started."""
 
 
-def start(settings: Settings, words: Sequence[str]) -> dict[str, Any]:
-    """Run ``hf-decentral`` with these words as every worker."""
+def run_cli_workers(settings: Settings, words: Sequence[str]) -> dict[str, Any]:
+    """Run ``hf-decentral`` with the arguments ``words`` on every worker, and return worker 0's result."""
     hosts, workers_per_host = settings.workers
     with tempfile.TemporaryDirectory(prefix="hfd-bench-") as folder:
         result = Path(folder) / "result.json"
         command = [sys.executable, "-m", "hf_decentral.cli", *words]
-        more = {STARTED: str(result)}
+        more = {RESULT_FILE_VARIABLE: str(result)}
         try:
             if settings.link == "none":
                 run(Loopback(hosts), workers_per_host, command, more)
             else:
-                with Namespaces(settings.rates(hosts), settings.latency) as shaped:
+                with Namespaces(settings.get_link_rates(hosts), settings.latency) as shaped:
                     run(shaped, workers_per_host, command, more)
         except LaunchError:
             if not result.exists():
@@ -81,10 +81,10 @@ def start(settings: Settings, words: Sequence[str]) -> dict[str, Any]:
 def run(
     hosts: Hosts, workers_per_host: int, command: Sequence[str], extra: Mapping[str, str] | None = None
 ) -> None:
-    """Run a command once for every worker until all have ended well. What worker 0 prints is printed.
+    """Run a command once per worker, and wait until all succeed. Only worker 0's output is shown.
 
     Args:
-        hosts: where; namespaces are entered already.
+        hosts: the hosts to run on; namespaces must already be entered.
         extra: variables for all workers, besides torchrun's.
 
     Raises:
@@ -92,7 +92,7 @@ def run(
     """
     with tempfile.TemporaryDirectory(prefix="hfd-bench-") as folder:
         logs = [Path(folder) / f"{rank}.txt" for rank in range(hosts.hosts * workers_per_host)]
-        shared = {**os.environ, **_shared(hosts, len(logs), workers_per_host), **(extra or {})}
+        shared = {**os.environ, **_make_shared_env(hosts, len(logs), workers_per_host), **(extra or {})}
         workers: list[subprocess.Popen[bytes]] = []
         try:
             for rank, log in enumerate(logs):
@@ -101,8 +101,8 @@ def run(
                 environment = {**shared, **{name: str(value) for name, value in own.items()}}
                 if isinstance(hosts, Namespaces):
                     environment |= hosts.nccl_variables(host)
-                workers.append(_start(hosts.inside(host, command), environment, log, shown=rank == 0))
-            failed = _wait(workers)
+                workers.append(_start_worker(hosts.inside(host, command), environment, log, shown=rank == 0))
+            failed = _wait_for_workers(workers)
         finally:
             end(workers)
         if failed is None:
@@ -114,41 +114,41 @@ def run(
         how = f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
         raise LaunchError(
             f"worker {failed} {how}",
-            "all workers end with 0; what this one said stands above, and the others were ended",
-            "mend what it says, or run `hf-decentral doctor`, which examines this machine",
+            "expected exit code 0;  this worker's output is above, and the others were stopped",
+            "fix the error above, or run `hf-decentral doctor` to check this machine",
         )
 
 
 def end(workers: Sequence[subprocess.Popen[bytes]]) -> None:
-    """End the workers that still run, each with all it started: asked first, then made to."""
+    """Stop the running workers and their children: SIGTERM first, then SIGKILL after a grace period."""
     running = [worker for worker in workers if worker.poll() is None]
     for worker in running:
-        _signal(worker, signal.SIGTERM)
+        _signal_group(worker, signal.SIGTERM)
     until = time.monotonic() + _GRACE_SECONDS
     for worker in running:
         try:
             worker.wait(max(0.0, until - time.monotonic()))
         except (subprocess.TimeoutExpired, KeyboardInterrupt):
             until = 0.0  # a second Ctrl-C: no more grace
-            _signal(worker, signal.SIGKILL)
+            _signal_group(worker, signal.SIGKILL)
             worker.wait()
 
 
-_received: list[int] = []  # signals that asked this process to end
+_received_signals: list[int] = []  # signals that asked this process to end
 
 
 @contextmanager
 def ended_in_order() -> Iterator[None]:
-    """Inside, SIGTERM and SIGHUP unwind the stack as Ctrl-C does, so that what was made is removed."""
+    """Turn SIGTERM and SIGHUP inside the block into ``SystemExit``, so that cleanup code runs."""
 
-    def leave(number: int, frame: object) -> None:
-        _received.append(number)
+    def raise_exit(number: int, frame: object) -> None:
+        _received_signals.append(number)
         raise SystemExit(128 + number)
 
-    _received.clear()
+    _received_signals.clear()
     numbers = (signal.SIGTERM, signal.SIGHUP)
-    heard = [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]  # nohup ignores one
-    before = {number: signal.signal(number, leave) for number in heard}
+    handled = [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]  # respect nohup
+    before = {number: signal.signal(number, raise_exit) for number in handled}
     try:
         yield
     finally:
@@ -156,8 +156,8 @@ def ended_in_order() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _shared(hosts: Hosts, workers: int, workers_per_host: int) -> dict[str, str]:
-    """The variables that all workers have alike."""
+def _make_shared_env(hosts: Hosts, workers: int, workers_per_host: int) -> dict[str, str]:
+    """Return the environment variables that are the same for all workers."""
     package = str(Path(__file__).resolve().parents[2])
     return {
         **hosts.rendezvous,
@@ -172,10 +172,10 @@ def _shared(hosts: Hosts, workers: int, workers_per_host: int) -> dict[str, str]
     }
 
 
-def _start(
+def _start_worker(
     words: Sequence[str], environment: Mapping[str, str], log: Path, shown: bool
 ) -> subprocess.Popen[bytes]:
-    """Start a worker in a session of its own: Ctrl-C comes to this process alone, which ends it in order."""
+    """Start a worker in its own session, so that Ctrl-C reaches only this process, which then stops it."""
     with log.open("wb") as stream:
         return subprocess.Popen(
             words,
@@ -184,23 +184,23 @@ def _start(
             stdout=None if shown else subprocess.DEVNULL,
             stderr=None if shown else stream,
             start_new_session=True,
-            preexec_fn=_end_with_parent(),
+            preexec_fn=_make_parent_death_hook(),
         )
 
 
-def _end_with_parent() -> Callable[[], None] | None:
-    """On Linux, have a worker ended by the kernel when this process is killed."""
+def _make_parent_death_hook() -> Callable[[], None] | None:
+    """Return a ``preexec_fn`` that has Linux kill the worker when this process dies; None elsewhere."""
     if not sys.platform.startswith("linux"):
         return None
     libc = ctypes.CDLL(None)  # loaded here: between fork and exec little is allowed
-    return lambda: libc.prctl(_ENDS_WITH_PARENT, int(signal.SIGKILL))
+    return lambda: libc.prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
 
 
-def _wait(workers: Sequence[subprocess.Popen[bytes]]) -> int | None:
-    """Wait until all have ended well, or one has not: its rank."""
+def _wait_for_workers(workers: Sequence[subprocess.Popen[bytes]]) -> int | None:
+    """Wait until all workers succeed or one fails; return the failed one's rank, or None."""
     while True:
-        if _received:  # what was raised while a worker was being forked has been lost
-            raise SystemExit(128 + _received[0])
+        if _received_signals:  # a SystemExit raised during a fork is swallowed, so raise it again
+            raise SystemExit(128 + _received_signals[0])
         codes = [worker.poll() for worker in workers]
         failed = next((rank for rank, code in enumerate(codes) if code), None)
         if failed is not None or all(code == 0 for code in codes):
@@ -208,7 +208,7 @@ def _wait(workers: Sequence[subprocess.Popen[bytes]]) -> int | None:
         time.sleep(_POLL_SECONDS)
 
 
-def _signal(worker: subprocess.Popen[bytes], number: int) -> None:
+def _signal_group(worker: subprocess.Popen[bytes], number: int) -> None:
     try:
         os.killpg(worker.pid, number)
     except ProcessLookupError:

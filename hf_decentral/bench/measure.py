@@ -1,4 +1,4 @@
-"""The worker's side of the benchmark: alternating blocks of steps, and what each of them took."""
+"""The worker's side of the benchmark: time alternating blocks of steps for all variants."""
 
 from __future__ import annotations
 
@@ -19,10 +19,17 @@ import torch.distributed as dist
 from torch._C._profiler import _ExperimentalConfig
 from tqdm import tqdm
 
-from hf_decentral.bench.models import COPIES, Trainee, World, growth, join, parameter_bytes
+from hf_decentral.bench.models import (
+    MEMORY_FACTOR,
+    TrainingRun,
+    World,
+    count_parameter_bytes,
+    increase_per_step,
+    init_world,
+)
 from hf_decentral.bench.namespaces import sent_bytes
 from hf_decentral.bench.settings import Benchmark
-from hf_decentral.bench.variants import BUCKETS, Variant, check
+from hf_decentral.bench.variants import BUCKETS, Variant, parse_variants
 from hf_decentral.engine import Gossip
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError
@@ -35,8 +42,8 @@ _SMALL, _LARGE = 64 * 1024, 32 * 1024 * 1024
 _FIRST_STEPS = 3  # after building: DDP rebuilds its buckets, PowerSGD begins to compress
 
 
-def socket_bytes() -> int:
-    """Bytes that this process has sent through the TCP connections it holds, headers not included."""
+def count_socket_bytes() -> int:
+    """Return the bytes that this process has sent over its open TCP connections, without headers."""
     total = 0
     for name in os.listdir("/proc/self/fd"):
         with suppress(OSError):  # closed meanwhile, or no TCP
@@ -48,141 +55,143 @@ def socket_bytes() -> int:
     return total
 
 
-def sent_counter(
+def make_byte_counter(
     shaped: bool, local_rank: int, backend: str
 ) -> Callable[[Gossip | QuantizedAllReduce | None], float | None]:
-    """How this worker counts what it sent; over the workers of a host the counts add up to the host's.
+    """Return a function that counts this worker's sent bytes; a host's counts sum to its total.
 
-    On a shaped host the shaper counts, for worker 0 of the host. Elsewhere gloo's connections do, on Linux.
-    Under other backends only our own handle can say it; the count of other variants is then None.
+    On a shaped host, local rank 0 reads the traffic shaper. Otherwise gloo's sockets are read, on Linux.
+    With other backends only this package's variants count bytes; the others give None.
     """
     if shaped:
         return lambda handle: float(sent_bytes()) if local_rank == 0 else 0.0
     if backend == "gloo" and hasattr(socket, "TCP_INFO"):
-        return lambda handle: float(socket_bytes())
+        return lambda handle: float(count_socket_bytes())
     return lambda handle: None if handle is None else handle.sent_bytes
 
 
-class Peak:
-    """The most memory that a process holds, above what it held when this was made.
+class PeakMemory:
+    """Tracks a process's peak memory above its usage at construction.
 
-    On the CPU it is the resident set: Linux keeps its highest value and can reset it; where it cannot, the
-    value at the end is taken. On a GPU it is what torch's allocator gave out.
+    On the CPU this is the resident set's high-water mark, or its final value if Linux cannot reset the mark.
+    On a GPU it is the memory allocated by torch.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._cuda = device if device.type == "cuda" else None
         gc.collect()
-        with suppress(OSError, AttributeError):  # glibc gives back what it kept for later
+        with suppress(OSError, AttributeError):  # make glibc release its cached free memory
             ctypes.CDLL(None).malloc_trim(0)
-        self._before = self._held()
-        self._forgot = False
+        self._before = self._current_bytes()
+        self._was_reset = False
 
-    def forget(self) -> None:
-        """Begin to look: what was higher before does not count."""
+    def reset(self) -> None:
+        """Reset the peak, so that earlier usage does not count."""
         if self._cuda is not None:
             torch.cuda.reset_peak_memory_stats(self._cuda)
             return
         with suppress(OSError):
             Path("/proc/self/clear_refs").write_text(_CLEAR_PEAK)
-            self._forgot = True
+            self._was_reset = True
 
-    def above(self) -> int:
-        """The highest value since :meth:`forget`, less that at the beginning, in bytes."""
+    def get_increase(self) -> int:
+        """Return the peak since :meth:`reset` minus the usage at construction, in bytes."""
         if self._cuda is not None:
             return torch.cuda.max_memory_allocated(self._cuda) - self._before
-        status = Path("/proc/self/status").read_text() if self._forgot else ""
+        status = Path("/proc/self/status").read_text() if self._was_reset else ""
         highest = [1024 * int(kib) for kib in re.findall(r"VmHWM:\s*(\d+)", status)]
-        return max([self._held(), *highest]) - self._before
+        return max([self._current_bytes(), *highest]) - self._before
 
-    def _held(self) -> int:
+    def _current_bytes(self) -> int:
         if self._cuda is not None:
             return torch.cuda.memory_allocated(self._cuda)
-        held: int = psutil.Process().memory_info().rss
-        return held
+        used: int = psutil.Process().memory_info().rss
+        return used
 
 
 @contextmanager
-def tensors_in_pages() -> Iterator[None]:
-    """Inside, memory that is freed goes back to the system, so that the resident set is what is held.
+def release_freed_memory() -> Iterator[None]:
+    """Make glibc return freed memory to the system inside the block, so the resident set shows real usage.
 
-    Otherwise glibc keeps some of it for later, and a variant that moves the parameters once would seem to
-    hold them twice. Afterwards it keeps as much as it ever would, so that steps are not slower.
+    Otherwise glibc caches some of it, and a variant that moves the parameters once would seem to hold them
+    twice. Afterwards caching is set to its maximum, so that timed steps are not slowed down.
     """
     libc = ctypes.CDLL(None)
-    set_to = getattr(libc, "mallopt", lambda option, value: 0)
-    set_to(_MMAP_THRESHOLD, _SMALL)
+    mallopt = getattr(libc, "mallopt", lambda option, value: 0)
+    mallopt(_MMAP_THRESHOLD, _SMALL)
     try:
         yield
     finally:
-        set_to(_MMAP_THRESHOLD, _LARGE)
-        set_to(_TRIM_THRESHOLD, 2 * _LARGE)
+        mallopt(_MMAP_THRESHOLD, _LARGE)
+        mallopt(_TRIM_THRESHOLD, 2 * _LARGE)
 
 
-class Sample(NamedTuple):
-    """One block of a variant on one worker, per step."""
+class BlockSample(NamedTuple):
+    """One worker's per-step measurements in one block of a variant."""
 
     seconds: float
-    sent_bytes: float | None  # of this worker's share of its host; None: not counted
-    waited_seconds: float | None  # for others; None: not counted
+    sent_bytes: float | None  # this worker's share of its host's; None if not counted
+    waited_seconds: float | None  # time waiting for other workers; None if not counted
 
 
 @dataclass
-class Result:
-    """What one worker measured of one variant."""
+class VariantResult:
+    """One worker's measurements of one variant."""
 
-    held_bytes: int = 0  # the most in a step
-    samples: list[Sample] = field(default_factory=list)
+    held_bytes: int = 0  # peak memory in a step
+    samples: list[BlockSample] = field(default_factory=list)
     notes: dict[str, Any] = field(default_factory=dict)  # such as the bucket size that was chosen
 
 
-class Bench:
-    """The variants that can train here, and their blocks."""
+class BenchmarkRunner:
+    """Builds the variants that can run here, and times their blocks."""
 
     def __init__(self, settings: Benchmark, world: World) -> None:
         self.settings = settings
         self.world = world
         self.left_out: dict[str, str] = {}
-        self._sent = sent_counter(world.shaped, world.worker % world.workers_per_host, dist.get_backend())
-        self._trainees: dict[str, Trainee] = {}
+        self._sent = make_byte_counter(
+            world.shaped, world.worker % world.workers_per_host, dist.get_backend()
+        )
+        self._trainees: dict[str, TrainingRun] = {}
         hosts = world.workers // world.workers_per_host
-        named = check(settings.names, hosts, world.workers_per_host)
-        self._variants = [variant for variant in named if self._trains(variant)]
-        self.results = {variant.name: Result() for variant in self._variants}
+        named = parse_variants(settings.names, hosts, world.workers_per_host)
+        self._variants = [variant for variant in named if self._can_train(variant)]
+        self.results = {variant.name: VariantResult() for variant in self._variants}
 
-    def _trains(self, variant: Variant) -> bool:
-        """Try a variant on a tiny model, which also loads what it needs, before memory is measured."""
+    def _can_train(self, variant: Variant) -> bool:
+        """Try a variant on a tiny model, which also imports its modules before memory is measured."""
         problem: LaunchError | None = None
         try:
             tiny = replace(self.settings, step_seconds=1e-6, parameter_bytes=5e4, shapes="uniform")
-            trainee = Trainee(variant, tiny, self.world)
+            trainee = TrainingRun(variant, tiny, self.world)
             for number in range(_FIRST_STEPS):
                 trainee.step(number)
             trainee.close()
         except LaunchError as error:
             problem = error
         except Exception as error:
-            if not variant.foreign:
+            if not variant.skips_on_error:
                 raise
             problem = LaunchError(
                 f"{variant.name} cannot train here ({type(error).__name__}: {error})",
-                "it is the code of others, and not all of it takes every number of workers and hosts",
+                "it is third-party code, which may not support this number of workers and hosts",
                 "choose other hosts and workers, or leave it out; the other variants are measured",
             )
-        self.world.together()
+        self.world.barrier()
         if problem is not None:
             self.left_out[variant.name] = str(problem)
         return problem is None
 
-    def tune(self) -> None:
-        """Find the bucket size that serves DDP best, where that is asked for. Collective."""
+    def tune_ddp_bucket(self) -> None:
+        """Find the fastest bucket size for ``ddp_tuned``, if it is among the variants. Collective."""
         for k, variant in enumerate(self._variants):
             if variant.name != "ddp_tuned":
                 continue
             seconds = {}
             for bucket in BUCKETS:
-                tried = Trainee(replace(variant, argument=bucket), self.settings, self.world)
-                own = self._block(tried, 0, fresh=True).seconds
+                tried = TrainingRun(replace(variant, argument=bucket), self.settings, self.world)
+                own = self._time_block(tried, 0, fresh=True).seconds
                 seconds[bucket] = max(self.world.gather(own))
                 tried.close()
                 del tried
@@ -190,27 +199,27 @@ class Bench:
             self._variants[k] = replace(variant, argument=best)
             self.results[variant.name].notes.update(bucket=best, tried_seconds=seconds)
 
-    def first(self) -> None:
-        """Build every variant and take its first steps, and see what memory it takes. Collective."""
-        keep = self._room_for_all()
+    def measure_memory(self) -> None:
+        """Build each variant, run its first steps, and record its peak memory. Collective."""
+        keep = self._all_models_fit()
         for variant in self._variants:
-            with tensors_in_pages():
-                self.results[variant.name].held_bytes = self._held(variant, keep)
-            self.world.together()
+            with release_freed_memory():
+                self.results[variant.name].held_bytes = self._measure_peak(variant, keep)
+            self.world.barrier()
 
-    def block(self, number: int) -> None:
-        """One block of every variant, in an order that turns from block to block. Collective."""
+    def run_block(self, number: int) -> None:
+        """Time one block of each variant, rotating their order from block to block. Collective."""
         turn = number % len(self._variants)
         for variant in self._variants[turn:] + self._variants[:turn]:
-            self.results[variant.name].samples.append(self._next(variant, number))
+            self.results[variant.name].samples.append(self._run_variant(variant, number))
             gc.collect()
 
     def profile(self, folder: Path) -> None:
-        """One more block of every variant, with worker 0 watched by torch's profiler. Collective."""
+        """Profile one more block of each variant, and write worker 0's traces to ``folder``. Collective."""
         for variant in self._variants:
             name = re.sub(r"[^\w+.-]", "_", variant.name)
-            with _watched(folder / f"{name}.json") if self.world.worker == 0 else nullcontext():
-                self._next(variant, self.settings.blocks)
+            with _profile_to(folder / f"{name}.json") if self.world.worker == 0 else nullcontext():
+                self._run_variant(variant, self.settings.blocks)
             gc.collect()
 
     def close(self) -> None:
@@ -218,54 +227,53 @@ class Bench:
         while self._trainees:
             self._trainees.popitem()[1].close()
 
-    def _held(self, variant: Variant, keep: bool) -> int:
-        """The most memory that a variant holds in a step, once its first steps are done."""
-        peak = Peak(self.world.device)
-        trainee = Trainee(variant, self.settings, self.world)
+    def _measure_peak(self, variant: Variant, keep: bool) -> int:
+        """Return a variant's peak memory in one step after its warm-up."""
+        peak = PeakMemory(self.world.device)
+        trainee = TrainingRun(variant, self.settings, self.world)
         for number in range(_FIRST_STEPS + 1):
             if number == _FIRST_STEPS:
-                peak.forget()
+                peak.reset()
             trainee.step(number)
-        trainee.loop.settle()
-        held = peak.above()
+        trainee.loop.finish_transfers()
+        used = peak.get_increase()
         if keep:
             self._trainees[variant.name] = trainee
         else:
             trainee.close()
-        return held
+        return used
 
-    def _next(self, variant: Variant, number: int) -> Sample:
-        """A block of the kept model, or of a fresh one where memory holds one at a time."""
+    def _run_variant(self, variant: Variant, number: int) -> BlockSample:
+        """Time a block on the kept model, or on a new one if memory holds only one model at a time."""
         if variant.name in self._trainees:
-            return self._block(self._trainees[variant.name], number, fresh=False)
-        trainee = Trainee(variant, self.settings, self.world)
-        sample = self._block(trainee, number, fresh=True)
+            return self._time_block(self._trainees[variant.name], number, fresh=False)
+        trainee = TrainingRun(variant, self.settings, self.world)
+        sample = self._time_block(trainee, number, fresh=True)
         trainee.close()
         return sample
 
-    def _block(self, trainee: Trainee, number: int, fresh: bool) -> Sample:
-        """Some steps of one variant. Bytes are those of all steps of the block, between two moments in which
-        nothing is on the wire."""
+    def _time_block(self, trainee: TrainingRun, number: int, fresh: bool) -> BlockSample:
+        """Time one block. Bytes are counted over all its steps, with nothing in flight at either end."""
         settings = self.settings
         first = number * (settings.warmup + settings.steps)
         if fresh:
             for k in range(_FIRST_STEPS):
                 trainee.step(first + k)
-        sent = self._sent_when_settled(trainee)
-        self.world.together()
-        seconds, waited = trainee.steps(first, settings.warmup, settings.steps)
-        after = self._sent_when_settled(trainee)
-        return Sample(seconds, growth(sent, after, settings.warmup + settings.steps), waited)
+        sent = self._count_sent_bytes(trainee)
+        self.world.barrier()
+        seconds, waited = trainee.time_steps(first, settings.warmup, settings.steps)
+        after = self._count_sent_bytes(trainee)
+        return BlockSample(seconds, increase_per_step(sent, after, settings.warmup + settings.steps), waited)
 
-    def _sent_when_settled(self, trainee: Trainee) -> float | None:
-        """What this worker has sent, once everything has arrived on all workers. Collective."""
-        trainee.loop.settle()
-        self.world.together()
+    def _count_sent_bytes(self, trainee: TrainingRun) -> float | None:
+        """Wait until all workers' transfers finish, and return the bytes this worker has sent. Collective."""
+        trainee.loop.finish_transfers()
+        self.world.barrier()
         return self._sent(trainee.loop.handle)
 
-    def _room_for_all(self) -> bool:
-        """Whether the models of all variants fit into half of the free memory. Collective."""
-        needed = len(self._variants) * COPIES * parameter_bytes(self.settings)
+    def _all_models_fit(self) -> bool:
+        """Return whether the models of all variants fit into half of the free memory. Collective."""
+        needed = len(self._variants) * MEMORY_FACTOR * count_parameter_bytes(self.settings)
         if self.world.device.type == "cuda":
             free = torch.cuda.mem_get_info(self.world.device)[0]
         else:
@@ -273,42 +281,42 @@ class Bench:
         return all(self.world.gather(2 * needed < free))
 
 
-def measure(settings: Benchmark) -> dict[str, Any]:
-    """Join the workers and measure; what all of them measured. Collective."""
-    world = join(settings)
+def run_benchmark(settings: Benchmark) -> dict[str, Any]:
+    """Join the process group, run the benchmark, and return the results of all workers. Collective."""
+    world = init_world(settings)
     if settings.memory:
         settings = replace(settings, step_seconds=1e-6, parameter_bytes=settings.memory_mb * 2**20)
-    bench = Bench(settings, world)
+    bench = BenchmarkRunner(settings, world)
     if not settings.memory:
-        bench.tune()
-    bench.first()
+        bench.tune_ddp_bucket()
+    bench.measure_memory()
     if not settings.memory:
         for number in tqdm(range(settings.blocks), desc="blocks", disable=world.worker != 0 or None):
-            bench.block(number)
+            bench.run_block(number)
         if settings.profile is not None:
             bench.profile(Path(settings.profile))
     results = world.gather({name: (r.held_bytes, r.samples, r.notes) for name, r in bench.results.items()})
     bench.close()
-    world.together()
+    world.barrier()
     dist.destroy_process_group()
     return {
         "workers": world.workers,
         "workers_per_host": world.workers_per_host,
         "device": world.device.type,
         "framed": world.shaped,
-        "parameter_bytes": parameter_bytes(settings),
+        "parameter_bytes": count_parameter_bytes(settings),
         "left_out": bench.left_out,
         "results": results,
     }
 
 
 @contextmanager
-def _watched(path: Path) -> Iterator[None]:
-    """Watch with torch's profiler and write a Chrome trace; the engine names its own ranges in it."""
+def _profile_to(path: Path) -> Iterator[None]:
+    """Profile the block with torch's profiler, and write a Chrome trace to ``path``."""
     activities = [torch.profiler.ProfilerActivity.CPU]
     if torch.cuda.is_available():
         activities.append(torch.profiler.ProfilerActivity.CUDA)
-    all_threads = _ExperimentalConfig(profile_all_threads=True)  # codes are made and read on another one
+    all_threads = _ExperimentalConfig(profile_all_threads=True)  # codecs run on a background thread
     with torch.profiler.profile(activities=activities, experimental_config=all_threads) as trace:
         yield
     path.parent.mkdir(parents=True, exist_ok=True)

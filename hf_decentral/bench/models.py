@@ -1,4 +1,4 @@
-"""One worker: with whom it trains, and what: an emulated accelerator, or a real model on random data."""
+"""The benchmark's workloads: an emulated accelerator or a real model on random data, and a worker's setup."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd.profiler import record_function
 
-from hf_decentral.bench.launch import STARTED
+from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.bench.settings import MODELS, Settings
 from hf_decentral.bench.variants import Loop, Setup, Variant
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import messages
 from hf_decentral.transport.stopwatch import read_clock
 
-COPIES = 5
+MEMORY_FACTOR = 5
 """Parameters, gradients, Adam's two moments and a receive buffer, in units of the parameters' bytes."""
 
 LAYERS = 16
-_COLUMNS = 64  # parameters are matrices, so that a method of low rank has something to do
+_COLUMNS = 64  # parameters are matrices, so that low-rank methods can compress them
 _WINDOWS = 1 << 16
 _CPU = torch.device("cpu")
-_BACKWARD = 2  # times as long as forward, as in real models
+_BACKWARD_RATIO = 2  # times as long as forward, as in real models
 
 Inputs = dict[str, Tensor]
 
@@ -48,12 +48,12 @@ class _Sleep(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor, None, None]:
         if ctx.seconds:
-            time.sleep(_BACKWARD * ctx.seconds)
+            time.sleep(_BACKWARD_RATIO * ctx.seconds)
         return grads[0], ctx.gradient, None, None
 
 
 class _Layer(nn.Module):
-    """A module of its own, since FSDP2 shards by modules."""
+    """One emulated layer; a separate module because FSDP2 shards by module."""
 
     def __init__(self, rows: int) -> None:
         super().__init__()
@@ -64,20 +64,20 @@ class _Layer(nn.Module):
         return slept
 
 
-class Emulated(nn.Module):
-    """A model of 16 layers whose steps take some seconds, a third of them forward, and no processor."""
+class EmulatedModel(nn.Module):
+    """A 16-layer model that sleeps instead of computing, for a third of the step in forward."""
 
     def __init__(self, seconds: float, parameters: int) -> None:
         super().__init__()
         rows = max(1, parameters // LAYERS // _COLUMNS)
         self.layers = nn.ModuleList(_Layer(rows) for _ in range(LAYERS))
-        # No buffer: DistributedDataParallel would send it to all workers in every step.
+        # Not a buffer: DistributedDataParallel would broadcast it in every step.
         self._gradient = torch.full((rows, _COLUMNS), 1e-3)
         self.slowdown = 1.0  # how many times longer the next step takes
-        self._seconds = seconds / (1 + _BACKWARD) / LAYERS
+        self._seconds = seconds / (1 + _BACKWARD_RATIO) / LAYERS
 
     def forward(self, x: Tensor) -> SimpleNamespace:
-        """``x`` is one number; what comes has a ``loss``, as of a model of transformers."""
+        """Sleep through the layers, and return an object with a ``loss``, like a transformers model."""
         x = x.detach().requires_grad_()
         gradient = self._gradient = self._gradient.to(x.device)
         for layer in self.layers:
@@ -85,8 +85,8 @@ class Emulated(nn.Module):
         return SimpleNamespace(loss=x.sum())
 
 
-class _Shaped(nn.Module):
-    """Parameters of given shapes; backward hands over their gradients after one sleep."""
+class _ShapedLayer(nn.Module):
+    """An emulated layer with parameters of given shapes, whose gradients are all ready after one sleep."""
 
     def __init__(self, *shapes: tuple[int, ...]) -> None:
         super().__init__()
@@ -109,52 +109,52 @@ class EmulatedGPT2(nn.Module):
         norm = [(width,), (width,)]
         attention = [(width, 3 * width), (3 * width,), (width, width), (width,)]
         mlp = [(width, 4 * width), (4 * width,), (4 * width, width), (width,)]
-        blocks = [_Shaped(*norm, *attention, *norm, *mlp) for _ in range(layers)]
+        blocks = [_ShapedLayer(*norm, *attention, *norm, *mlp) for _ in range(layers)]
         self.layers = nn.ModuleList(
-            [_Shaped((vocabulary, width), (positions, width)), *blocks, _Shaped(*norm)]
+            [_ShapedLayer((vocabulary, width), (positions, width)), *blocks, _ShapedLayer(*norm)]
         )
         work = [0, *[12 * width] * layers, vocabulary]
-        self._seconds = [seconds / (1 + _BACKWARD) * share / sum(work) for share in work]
+        self._seconds = [seconds / (1 + _BACKWARD_RATIO) * share / sum(work) for share in work]
         self.slowdown = 1.0
-        # Gradients are windows of this noise, since drawing them anew would occupy the processor.
+        # Gradients are slices of this noise, since drawing new values would occupy the processor.
         self._noise = 1e-3 * torch.randn(max(p.numel() for p in self.parameters()) + _WINDOWS)
         self._random = random.Random(dist.get_rank() if dist.is_initialized() else 0)
 
     def forward(self, x: Tensor) -> SimpleNamespace:
-        """See :meth:`Emulated.forward`."""
+        """Sleep through the layers, and return an object with a ``loss``, like a transformers model."""
         x, self._noise = x.detach().requires_grad_(), self._noise.to(x.device)
         for layer, seconds in zip(self.layers, self._seconds, strict=True):
-            x = layer(x, self._draw, self.slowdown * seconds)
+            x = layer(x, self._draw_gradient, self.slowdown * seconds)
         return SimpleNamespace(loss=x.sum())
 
-    def _draw(self, weight: Tensor) -> Tensor:
+    def _draw_gradient(self, weight: Tensor) -> Tensor:
         return self._noise.narrow(0, self._random.randrange(_WINDOWS), weight.numel()).view(weight.shape)
 
 
-def _emulated_gpt2(settings: Settings) -> EmulatedGPT2:
+def _build_emulated_gpt2(settings: Settings) -> EmulatedGPT2:
     layers, width, _, vocabulary, positions = MODELS[settings.model]
     positions = max(positions, settings.block_size)
     if settings.shapes == "scaled":
-        numbers = settings.parameter_bytes / 4
-        scale = math.sqrt(numbers / (width * (12 * layers * width + vocabulary + positions)))
+        numel = settings.parameter_bytes / 4
+        scale = math.sqrt(numel / (width * (12 * layers * width + vocabulary + positions)))
         unit = 16 if scale * width >= 128 else 1  # real widths are round numbers
         width, positions = max(1, round(scale * width / unit)) * unit, math.ceil(scale * positions)
-        vocabulary = max(1, round(numbers / width) - layers * (12 * width + 13) - positions - 2)
+        vocabulary = max(1, round(numel / width) - layers * (12 * width + 13) - positions - 2)
     torch.manual_seed(settings.seed)
     return EmulatedGPT2(settings.step_seconds, layers, width, vocabulary, positions)
 
 
-def build(settings: Settings) -> nn.Module:
-    """The model of the settings, the same on every worker, on the default device."""
+def build_model(settings: Settings) -> nn.Module:
+    """Build the model that the settings describe, identical on every worker, on the default device."""
     if settings.step_seconds and settings.shapes != "uniform":
-        return _emulated_gpt2(settings)
+        return _build_emulated_gpt2(settings)
     if settings.step_seconds:
-        return Emulated(settings.step_seconds, round(settings.parameter_bytes / 4))
+        return EmulatedModel(settings.step_seconds, round(settings.parameter_bytes / 4))
     # Imported here: emulated workers need not wait for it.
     from transformers import GPT2Config, GPT2LMHeadModel, ResNetConfig, ResNetForImageClassification
 
     torch.manual_seed(settings.seed)
-    if not MODELS[settings.model]:  # the defaults of its configuration are the 50 layers
+    if not MODELS[settings.model]:  # the default configuration is ResNet-50
         return ResNetForImageClassification(ResNetConfig(id2label={k: str(k) for k in range(1000)}))
     layers, width, heads, vocabulary, positions = MODELS[settings.model]
     config = GPT2Config(
@@ -164,28 +164,28 @@ def build(settings: Settings) -> nn.Module:
     return GPT2LMHeadModel(config)
 
 
-def batch(settings: Settings, worker: int, device: torch.device) -> Inputs:
-    """A batch of random data, another one for each worker."""
-    numbers = torch.Generator().manual_seed(settings.seed + 1 + worker)
+def make_batch(settings: Settings, worker: int, device: torch.device) -> Inputs:
+    """Return a batch of random data, different for each worker."""
+    generator = torch.Generator().manual_seed(settings.seed + 1 + worker)
     if settings.step_seconds:
         return {"x": torch.zeros(1, device=device)}
     if settings.model == "resnet-50":
-        pixels = torch.randn(settings.batch_size, 3, 224, 224, generator=numbers)
-        labels = torch.randint(0, 1000, (settings.batch_size,), generator=numbers)
+        pixels = torch.randn(settings.batch_size, 3, 224, 224, generator=generator)
+        labels = torch.randint(0, 1000, (settings.batch_size,), generator=generator)
         return {"pixel_values": pixels.to(device), "labels": labels.to(device)}
-    ids = torch.randint(0, 2048, (settings.batch_size, settings.block_size), generator=numbers).to(device)
+    ids = torch.randint(0, 2048, (settings.batch_size, settings.block_size), generator=generator).to(device)
     return {"input_ids": ids, "labels": ids}
 
 
-def parameter_bytes(settings: Settings) -> int:
-    """Bytes of the model's parameters, without making them."""
+def count_parameter_bytes(settings: Settings) -> int:
+    """Return the bytes of the model's parameters, without allocating them."""
     with torch.device("meta"):
-        model = build(settings)
+        model = build_model(settings)
     return sum(p.numel() * p.element_size() for p in model.parameters())
 
 
-def slowdown(settings: Settings, worker: int, step: int) -> float:
-    """How many times longer a worker computes in a step: the same in every variant and every run."""
+def get_slowdown(settings: Settings, worker: int, step: int) -> float:
+    """Return the factor on a worker's compute time in a step. It is the same in every variant and run."""
     slow = settings.slow
     if slow and worker not in slow:
         return 1.0
@@ -196,7 +196,7 @@ def slowdown(settings: Settings, worker: int, step: int) -> float:
 
 @dataclass(frozen=True)
 class World:
-    """Where a worker stands."""
+    """A worker's rank, device and place in the process group."""
 
     worker: int
     workers: int
@@ -206,10 +206,10 @@ class World:
     machine: int = 1  # workers that share this machine's memory
 
     def gather(self, value: Any) -> list[Any]:
-        """The value of every worker. Collective."""
+        """Return ``value`` from every worker, by rank. Collective."""
         return messages.gather(value)
 
-    def together(self) -> None:
+    def barrier(self) -> None:
         """Wait for all workers. Collective."""
         if self.device.type == "cuda":
             torch.cuda.synchronize(self.device)
@@ -218,16 +218,16 @@ class World:
             dist.barrier()
 
 
-def join(settings: Settings) -> World:
-    """Join the workers that torchrun's variables describe. Collective."""
+def init_world(settings: Settings) -> World:
+    """Initialize the process group from torchrun's variables, and return this worker's place. Collective."""
     worker, workers = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     local = int(os.environ.get("LOCAL_WORLD_SIZE", workers))
-    started = STARTED in os.environ
+    started = RESULT_FILE_VARIABLE in os.environ
     hosts, workers_per_host = settings.hosts or 1, settings.workers_per_host or 1
     if not started and (settings.hosts or settings.workers_per_host) and hosts * workers_per_host != workers:
         raise LaunchError(
             f"--hosts {hosts} --workers-per-host {workers_per_host} were given to a run of {workers} workers",
-            "where a launcher has started the workers (RANK is set), it says how many there are",
+            "under a launcher (RANK is set), the launcher decides the number of workers",
             "leave both out under torchrun or accelerate launch, or start the benchmark without a launcher",
         )
     if not started and settings.latency:
@@ -238,7 +238,9 @@ def join(settings: Settings) -> World:
         )
     machine = workers if started else local
     device = _CPU
-    if torch.cuda.is_available() and torch.cuda.device_count() >= machine:  # one for each
+    if (
+        torch.cuda.is_available() and torch.cuda.device_count() >= machine
+    ):  # every worker can have its own GPU
         device = torch.device("cuda", worker if started else int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)
     else:
@@ -250,22 +252,22 @@ def join(settings: Settings) -> World:
     return World(worker, workers, local, device, started and settings.link != "none", machine)
 
 
-class Trainee:
-    """A fresh model that trains under a variant."""
+class TrainingRun:
+    """A new model and optimizer that train with one variant."""
 
     def __init__(self, variant: Variant, settings: Settings, world: World) -> None:
-        def optimizer(params: Any) -> torch.optim.Optimizer:
+        def make_optimizer(params: Any) -> torch.optim.Optimizer:
             if settings.memory:
                 return torch.optim.SGD(params, lr=0.0, foreach=True)
             return torch.optim.AdamW(params, lr=1e-4)
 
         self._settings, self._world = settings, world
-        self._model = build(settings).to(world.device)
-        self._inputs = batch(settings, world.worker, world.device)
+        self._model = build_model(settings).to(world.device)
+        self._inputs = make_batch(settings, world.worker, world.device)
         self.loop: Loop = variant.entry.make(
             Setup(
                 self._model,
-                optimizer,
+                make_optimizer,
                 variant.argument,
                 world.workers_per_host,
                 world.workers,
@@ -274,41 +276,41 @@ class Trainee:
         )
 
     def step(self, number: int) -> None:
-        """Take a training step; the number says who is slow in it."""
-        if isinstance(self._model, Emulated | EmulatedGPT2):
-            self._model.slowdown = slowdown(self._settings, self._world.worker, number)
+        """Take one training step; ``number`` determines which workers are slow in it."""
+        if isinstance(self._model, EmulatedModel | EmulatedGPT2):
+            self._model.slowdown = get_slowdown(self._settings, self._world.worker, number)
         with record_function("hf_decentral: compute"):
-            self.loop.called(**self._inputs).loss.backward()
+            self.loop.module(**self._inputs).loss.backward()
         if self.loop.optimizer is not None:
             self.loop.optimizer.step()
             self.loop.optimizer.zero_grad()
 
-    def steps(self, first: int, warmup: int, count: int) -> tuple[float, float | None]:
-        """Seconds of a step, and those in which it waited for others; the mean over ``count`` steps.
+    def time_steps(self, first: int, warmup: int, count: int) -> tuple[float, float | None]:
+        """Time ``count`` steps after ``warmup`` steps; return the mean step time and waiting time.
 
-        There is no barrier before them: as in steady state, they wait for the exchange that the step before
-        them began, and not for their own last one. The mean and not the median: on a crowded wire a message
-        is lost now and then and sent again, and training takes the sum of all steps.
+        There is no barrier before the timed steps. As in steady state, they wait for the exchange of the
+        step before them, and not for their own last one. The mean is used instead of the median because a
+        congested link sometimes retransmits, and training time is the sum of all steps.
         """
         for number in range(first, first + warmup):
             self.step(number)
-        began, waited = read_clock(self._world.device), self._waited
+        began, waited = read_clock(self._world.device), self._waited_seconds
         for number in range(first + warmup, first + warmup + count):
             self.step(number)
         seconds = read_clock(self._world.device) - began
-        return seconds / count, growth(waited, self._waited, count)
+        return seconds / count, increase_per_step(waited, self._waited_seconds, count)
 
     def close(self) -> None:
-        """Let everything arrive, then free the variant's threads and process groups. Collective."""
-        self.loop.settle()
-        self._world.together()
+        """Finish pending transfers, then free the variant's threads and process groups. Collective."""
+        self.loop.finish_transfers()
+        self._world.barrier()
         self.loop.close()
 
     @property
-    def _waited(self) -> float | None:
+    def _waited_seconds(self) -> float | None:
         return None if self.loop.handle is None else self.loop.handle.waited_seconds
 
 
-def growth(before: float | None, after: float | None, steps: int) -> float | None:
-    """How much a count grew in a step; None where nobody counts. A connection that closed takes its count."""
+def increase_per_step(before: float | None, after: float | None, steps: int) -> float | None:
+    """Return a counter's increase per step, or None. It is clamped at 0: closed sockets lower the count."""
     return None if before is None or after is None else max(0.0, after - before) / steps

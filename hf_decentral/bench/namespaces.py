@@ -1,9 +1,8 @@
-"""Several hosts on one machine: network namespaces, joined by a bridge, every link shaped in both directions.
+"""Emulate several hosts on one machine: network namespaces on a bridge, with rate-limited links.
 
-What leaves a host is shaped at its own device and what enters it at the bridge's port, both by a token
-bucket (``tc tbf``), so a link is full duplex at its rate. Latency, if any, is added at the port. All names
-carry the number of the process that made them, so that two benchmarks can run at once, and so that what a
-killed one left is known: it is removed by the next.
+A token bucket (``tc tbf``) shapes outgoing traffic at the host's device and incoming traffic at the bridge's
+port, so a link is full duplex at its rate. Latency, if any, is added at the port. All names contain the
+creator's process id, so two benchmarks can run at once, and the next run can remove what a killed one left.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ from hf_decentral.bench.delay import delay_line
 from hf_decentral.errors import LaunchError
 from hf_decentral.timing.units import bits_per_second
 
-MOST_HOSTS = 250
+MAX_HOSTS = 250
 DEVICE = "eth0"
 _PREFIX = "hfd"  # a device's name has 15 characters at most: hfd, up to 7 digits of the process, p, the host
-_OURS = re.compile(rf"{_PREFIX}(\d+)(b|[np]\d+)")
+_NAME_PATTERN = re.compile(rf"{_PREFIX}(\d+)(b|[np]\d+)")
 _NAMESPACES = Path("/run/netns")
 _DEVICES = Path("/sys/class/net")
-_COUNT = ("tc", "-statistics", "-json", "qdisc", "show", "dev", DEVICE)
-_LATENCY = "200ms"  # what a token bucket lets wait before it drops
-_FRAMES = "1000000"  # a queue of delayed frames must not drop any
+_STATISTICS_COMMAND = ("tc", "-statistics", "-json", "qdisc", "show", "dev", DEVICE)
+_MAX_QUEUE_TIME = "200ms"  # a token bucket drops frames that would wait longer
+_NETEM_QUEUE_FRAMES = "1000000"  # a queue of delayed frames must not drop any
 
 
 class Namespaces:
-    """Hosts that exist inside a ``with`` block, and are gone after it however it ends.
+    """Emulated hosts that exist inside a ``with`` block, and are removed however it ends.
 
     Args:
         rates: the rate of each host's link, such as ``"200mbit"``.
@@ -54,16 +53,16 @@ class Namespaces:
             bits_per_second(rate)
         pid = os.getpid()
         self._name = f"{_PREFIX}{pid}"
-        # Networks of different runs never meet (each has a bridge of its own); they differ for who looks.
+        # Each run has its own bridge, so subnets could repeat; distinct ones are easier to debug.
         self._net = f"10.{128 + (pid >> 8) % 128}.{pid % 256}"
 
     @property
     def rendezvous(self) -> dict[str, str]:
-        """The variables by which workers find each other; a new namespace has all its ports."""
+        """The variables with which workers find each other; a new namespace has all ports free."""
         return {"MASTER_ADDR": self.address(0), "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": DEVICE}
 
     def nccl_variables(self, host: int) -> dict[str, str]:
-        """Return what keeps NCCL on the shaped links; it would use shared memory, NVLink or InfiniBand."""
+        """Return variables that keep NCCL on the shaped links, off shared memory, NVLink and InfiniBand."""
         return {
             "NCCL_HOSTID": f"{self._name}n{host}",
             "NCCL_NET": "Socket",
@@ -78,7 +77,7 @@ class Namespaces:
             self._at_bridge("ip", "link", "add", f"{self._name}b", "type", "bridge")
             self._at_bridge("ip", "link", "set", f"{self._name}b", "up")
             for host in range(self.hosts):
-                self._add(host)
+                self._add_host(host)
         except BaseException:
             self.remove()
             raise
@@ -88,39 +87,41 @@ class Namespaces:
         self.remove()
 
     def address(self, host: int) -> str:
-        """The address of a host; the others reach it there."""
+        """Return the IP address at which the other hosts reach this one."""
         return f"{self._net}.{host + 1}"
 
     def inside(self, host: int, command: Sequence[str]) -> list[str]:
-        """The words that run a command inside a host."""
+        """Return the command line that runs ``command`` inside a host."""
         return ["ip", "netns", "exec", f"{self._name}n{host}", *command]
 
     def sent_bytes(self, host: int) -> int:
-        """Bytes that left a host since it was made; see :func:`sent_bytes`."""
-        return _bytes_in(_run(*self.inside(host, _COUNT)))
+        """Return the bytes that a host has sent since it was created, including frame headers."""
+        return _parse_sent_bytes(_run_command(*self.inside(host, _STATISTICS_COMMAND)))
 
     def remove(self) -> None:
-        """Remove all of it. A second Ctrl-C while this goes on does not leave half of it behind."""
-        with _undisturbed():
+        """Remove all namespaces and devices. A second Ctrl-C cannot interrupt this."""
+        with _defer_signals():
             self._delay_lines.close()
-            _remove([name for name in _existing() if name.startswith((f"{self._name}b", f"{self._name}n"))])
-            _remove([name for name in _existing() if name.startswith(f"{self._name}p")])
+            _remove_by_name(
+                [name for name in _list_existing() if name.startswith((f"{self._name}b", f"{self._name}n"))]
+            )
+            _remove_by_name([name for name in _list_existing() if name.startswith(f"{self._name}p")])
 
     def _prepare(self) -> None:
-        require()
+        check_requirements()
         remove_stale()
 
     def _at_bridge(self, *words: str) -> None:
         """Run a command in the network namespace of the bridge."""
-        _run(*words)
+        _run_command(*words)
 
-    def _create(self, host: int) -> str:
+    def _create_namespace(self, host: int) -> str:
         """Create a host's namespace; return what ``ip`` calls it."""
-        _run("ip", "netns", "add", f"{self._name}n{host}")
+        _run_command("ip", "netns", "add", f"{self._name}n{host}")
         return f"{self._name}n{host}"
 
-    def _add(self, host: int) -> None:
-        space, port, rate = self._create(host), f"{self._name}p{host}", self.rates[host]
+    def _add_host(self, host: int) -> None:
+        space, port, rate = self._create_namespace(host), f"{self._name}p{host}", self.rates[host]
         netem = self.latency > 0 and _has_netem(f"{self._name}b")
         if self.latency and not netem:
             if host == 0:
@@ -129,8 +130,8 @@ class Namespaces:
                     "Mbit/s, or on busy cores, links may not reach their rate."
                 )
             self._delay_lines.enter_context(delay_line(port, space, self.latency))
-            _run("ip", "link", "set", port, "txqueuelen", "10000")
-            _run("ip", "link", "set", space, "netns", space, "name", DEVICE, "txqueuelen", "10000")
+            _run_command("ip", "link", "set", port, "txqueuelen", "10000")
+            _run_command("ip", "link", "set", space, "netns", space, "name", DEVICE, "txqueuelen", "10000")
         else:
             self._at_bridge("ip", "link", "add", port, "type", "veth", "peer", "name", DEVICE, "netns", space)
         self._at_bridge("ip", "link", "set", port, "master", f"{self._name}b", "up")
@@ -138,17 +139,17 @@ class Namespaces:
             ("ip", "addr", "add", f"{self.address(host)}/24", "dev", DEVICE),
             ("ip", "link", "set", DEVICE, "up"),
             ("ip", "link", "set", "lo", "up"),
-            _shape(DEVICE, rate),
+            _make_shaper_command(DEVICE, rate),
         ):
-            _run(*self.inside(host, words))
+            _run_command(*self.inside(host, words))
         if netem:
-            delay = ("netem", "delay", f"{self.latency * 1e6:.0f}us", "limit", _FRAMES)
-            _run("tc", "qdisc", "replace", "dev", port, "root", "handle", "1:", *delay)
-        self._at_bridge(*_shape(port, rate, ("parent", "1:1") if netem else ("root",)))
+            delay = ("netem", "delay", f"{self.latency * 1e6:.0f}us", "limit", _NETEM_QUEUE_FRAMES)
+            _run_command("tc", "qdisc", "replace", "dev", port, "root", "handle", "1:", *delay)
+        self._at_bridge(*_make_shaper_command(port, rate, ("parent", "1:1") if netem else ("root",)))
 
 
 class UserNamespaces(Namespaces):
-    """The same hosts without root, on kernels that allow unprivileged user namespaces.
+    """Emulated hosts without root, on kernels that allow unprivileged user namespaces.
 
     Each namespace is held by an idle process that ends with this one, so nothing can be left behind.
     """
@@ -161,7 +162,7 @@ class UserNamespaces(Namespaces):
 
     def inside(self, host: int, command: Sequence[str]) -> list[str]:
         """Return the command that runs ``command`` inside a host."""
-        return [*self._enter(self._holders[host + 1]), *command]
+        return [*self._nsenter_command(self._holders[host + 1]), *command]
 
     def remove(self) -> None:
         """End the holders; the kernel then removes their namespaces and devices."""
@@ -177,19 +178,19 @@ class UserNamespaces(Namespaces):
                     "hosts and their links are made with ip, tc, unshare and nsenter",
                     "install it, or run with --link none on loopback",
                 )
-        self._hold("unshare", "--user", "--map-root-user", "--net")
+        self._start_holder("unshare", "--user", "--map-root-user", "--net")
 
     def _at_bridge(self, *words: str) -> None:
-        _run(*self._enter(self._holders[0]), *words)
+        _run_command(*self._nsenter_command(self._holders[0]), *words)
 
-    def _create(self, host: int) -> str:
-        return str(self._hold(*self._enter(self._holders[0]), "unshare", "--net"))
+    def _create_namespace(self, host: int) -> str:
+        return str(self._start_holder(*self._nsenter_command(self._holders[0]), "unshare", "--net"))
 
-    def _enter(self, holder: subprocess.Popen[str]) -> list[str]:
+    def _nsenter_command(self, holder: subprocess.Popen[str]) -> list[str]:
         enter = ["nsenter", f"--target={holder.pid}", "--user", "--net", "--preserve-credentials"]
         return [*enter, "env", f"PATH={self._path}"]
 
-    def _hold(self, *unshare: str) -> int:
+    def _start_holder(self, *unshare: str) -> int:
         """Start a process in new namespaces; return its id once they exist."""
         holder = subprocess.Popen(
             [*unshare, "sh", "-c", "echo ready; exec cat"],
@@ -209,8 +210,8 @@ class UserNamespaces(Namespaces):
         return holder.pid
 
 
-def require() -> None:
-    """See that namespaces can be made at all.
+def check_requirements() -> None:
+    """Check that this process can create network namespaces.
 
     Raises:
         LaunchError: not root, or ``ip`` or ``tc`` is missing.
@@ -231,39 +232,40 @@ def require() -> None:
 
 
 def sent_bytes() -> int:
-    """Bytes that left the host in which this process runs, as its shaper counts them: every frame in full.
+    """Return the bytes that this process's host has sent, as its shaper counts them: with all frame headers.
 
-    ``tx_bytes`` of the device would count the headers of many frames once, where the kernel hands them on as
-    one.
+    The device's ``tx_bytes`` would count only one header where the kernel batches several frames.
     """
-    return _bytes_in(_run(*_COUNT))
+    return _parse_sent_bytes(_run_command(*_STATISTICS_COMMAND))
 
 
-def _bytes_in(statistics: str) -> int:
+def _parse_sent_bytes(statistics: str) -> int:
     return sum(int(queue["bytes"]) for queue in json.loads(statistics))
 
 
 def remove_stale() -> list[str]:
-    """Remove what benchmarks left that were killed; returns the names."""
-    names = stale()
-    _remove(names)
+    """Remove the namespaces and devices that killed benchmarks left behind, and return their names."""
+    names = find_stale()
+    _remove_by_name(names)
     return names
 
 
-def stale() -> list[str]:
-    """What is there of benchmarks whose process is gone."""
-    owners = {name: _OURS.fullmatch(name) for name in _existing()}
+def find_stale() -> list[str]:
+    """Return the namespaces and devices of benchmarks whose process no longer exists."""
+    owners = {name: _NAME_PATTERN.fullmatch(name) for name in _list_existing()}
     return [name for name, owner in owners.items() if owner and not Path("/proc", owner[1]).exists()]
 
 
-def _existing() -> list[str]:
-    """Names of namespaces and devices that any benchmark made, namespaces first."""
+def _list_existing() -> list[str]:
+    """Return the names of all benchmarks' namespaces and devices, namespaces first."""
     folders = [folder for folder in (_NAMESPACES, _DEVICES) if folder.is_dir()]
-    return [name for folder in folders for name in sorted(os.listdir(folder)) if _OURS.fullmatch(name)]
+    return [
+        name for folder in folders for name in sorted(os.listdir(folder)) if _NAME_PATTERN.fullmatch(name)
+    ]
 
 
-def _remove(names: Sequence[str]) -> None:
-    """Remove by name; a port goes with its namespace, so one that is gone already is no error."""
+def _remove_by_name(names: Sequence[str]) -> None:
+    """Remove namespaces and devices. Missing ones are ignored, since a port vanishes with its namespace."""
     for name in names:
         kind = "netns" if (_NAMESPACES / name).exists() else "link"
         subprocess.run(["ip", kind, "del", name], capture_output=True, start_new_session=True)
@@ -271,23 +273,23 @@ def _remove(names: Sequence[str]) -> None:
 
 def _has_netem(device: str) -> bool:
     try:
-        _run("tc", "qdisc", "add", "dev", device, "root", "netem")
+        _run_command("tc", "qdisc", "add", "dev", device, "root", "netem")
     except LaunchError:
         return False
-    _run("tc", "qdisc", "del", "dev", device, "root")
+    _run_command("tc", "qdisc", "del", "dev", device, "root")
     return True
 
 
-def _shape(device: str, rate: str, parent: Sequence[str] = ("root",)) -> tuple[str, ...]:
-    """A token bucket; it holds half a millisecond of the rate, so that fast links are reached too."""
+def _make_shaper_command(device: str, rate: str, parent: Sequence[str] = ("root",)) -> tuple[str, ...]:
+    """Return the ``tc`` command for a token bucket. Its burst of 0.5 ms lets fast links reach their rate."""
     bits = bits_per_second(rate) or 0.0
     burst = max(64 * 1024, int(bits / 8 / 2000))
     words = ("tc", "qdisc", "replace", "dev", device, *parent, "tbf", "rate", f"{bits:.0f}bit")
-    return (*words, "burst", f"{burst}b", "latency", _LATENCY)
+    return (*words, "burst", f"{burst}b", "latency", _MAX_QUEUE_TIME)
 
 
-def _run(*words: str) -> str:
-    """Run a command to its end; Ctrl-C does not reach it, so that nothing is half made."""
+def _run_command(*words: str) -> str:
+    """Run a command and return its output. It has its own session, so Ctrl-C cannot interrupt it halfway."""
     done = subprocess.run(words, capture_output=True, text=True, start_new_session=True)
     if done.returncode:
         cause = " ".join(done.stderr.split()) or str(done.returncode)
@@ -300,8 +302,8 @@ def _run(*words: str) -> str:
 
 
 @contextmanager
-def _undisturbed() -> Iterator[None]:
-    """Ctrl-C and SIGTERM wait until the block is done."""
+def _defer_signals() -> Iterator[None]:
+    """Block SIGINT, SIGTERM and SIGHUP until the ``with`` block ends."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
     try:
         yield

@@ -1,4 +1,4 @@
-"""The benchmark's figures from what its workers measured, in a table, a file and a picture."""
+"""Compute the benchmark's figures from the workers' samples, and print, write and plot them."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ WIRE_OVER_PAYLOAD = 1514 / 1448
 Case = dict[str, Any]
 
 
-def finish(settings: Benchmark, raw: Mapping[str, Any]) -> None:
-    """Print the result, and write and draw it where that is asked for."""
+def report_result(settings: Benchmark, raw: Mapping[str, Any]) -> None:
+    """Print the result, and write the JSON file and the plot if requested."""
     hosts = -(-raw["workers"] // raw["workers_per_host"])
     emulated = f"{1e3 * settings.step_seconds:g} ms emulated"
     if settings.shapes != "uniform":
@@ -33,48 +33,50 @@ def finish(settings: Benchmark, raw: Mapping[str, Any]) -> None:
         "what": f"{hosts} hosts × {raw['workers_per_host']}, {link}, "
         f"{emulated if settings.step_seconds else settings.model}, "
         f"{raw['parameter_bytes'] / 1e6:.1f} MB of parameters, {raw['device']}",
-        "cases": memory_cases(raw) if settings.memory else cases(raw, settings.rates(hosts)),
+        "cases": summarize_memory(raw)
+        if settings.memory
+        else summarize_variants(raw, settings.get_link_rates(hosts)),
         **{name: raw[name] for name in ("left_out", "workers", "workers_per_host", "parameter_bytes")},
         "settings": asdict(settings),
     }
-    show(result)
+    print_result(result)
     if settings.json is not None:
         files.write_json(Path(settings.json), result)
     if settings.png is not None and not settings.memory:
-        plot(Path(settings.png), result)
+        plot_result(Path(settings.png), result)
 
 
-def cases(raw: Mapping[str, Any], rates: Sequence[str]) -> list[Case]:
-    """One case a variant; docs/benchmark.md tells its keys. None: nothing to compare with, or to count.
+def summarize_variants(raw: Mapping[str, Any], rates: Sequence[str]) -> list[Case]:
+    """Return one dict per variant, with the keys of docs/benchmark.md; None marks an unavailable figure.
 
     Args:
-        raw: what :func:`hf_decentral.bench.measure.measure` gave on worker 0.
-        rates: of each host, for the limit; ``"none"`` where there is none.
+        raw: the result of :func:`hf_decentral.bench.measure.run_benchmark` on worker 0.
+        rates: each host's link rate, for the lower bound on the step time; ``"none"`` if unlimited.
     """
-    blocks = {name: _Blocks(raw, name, rates) for name in raw["results"][0]}
+    blocks = {name: _BlockStats(raw, name, rates) for name in raw["results"][0]}
     return [
         {
             "variant": name,
-            **_case(blocks[name], blocks["none"], blocks.get("ddp")),
-            "extra_memory_bytes": _above(raw, name),
+            **_summarize_blocks(blocks[name], blocks["none"], blocks.get("ddp")),
+            "extra_memory_bytes": _extra_memory_bytes(raw, name),
             **raw["results"][0][name][2],
         }
         for name in blocks
     ]
 
 
-def _case(own: _Blocks, unit: _Blocks, ddp: _Blocks | None) -> Case:
-    """What the blocks of one variant say beside those of ``none`` and of DDP."""
+def _summarize_blocks(own: _BlockStats, baseline: _BlockStats, ddp: _BlockStats | None) -> Case:
+    """Return a variant's figures, with its ratios to the baseline ``none`` and to DDP."""
     low, middle, high = np.quantile(own.seconds, (0.25, 0.5, 0.75))
-    above_unit = np.maximum(own.seconds - unit.seconds, 0)
-    waited = _median(above_unit if own.waited is None else own.waited)
+    above_baseline = np.maximum(own.seconds - baseline.seconds, 0)
+    waited = _median(above_baseline if own.waited is None else own.waited)
     return {
         "step_seconds": float(middle),
         "low": float(low),
         "high": float(high),
         "ratio_to_ddp": None if ddp is None else _median(ddp.seconds / own.seconds),
-        "ratio_to_limit": _median(own.seconds / np.maximum(unit.seconds, own.wire_seconds)),
-        "ratio_to_compute": _median(own.seconds / unit.seconds),
+        "ratio_to_limit": _median(own.seconds / np.maximum(baseline.seconds, own.wire_seconds)),
+        "ratio_to_compute": _median(own.seconds / baseline.seconds),
         "sent_bytes": own.sent,
         "waited_seconds": waited,
         "hidden_share": max(0.0, 1 - waited / own.wire_seconds) if own.wire_seconds else None,
@@ -85,23 +87,23 @@ def _median(values: NDArray[np.float64]) -> float:
     return float(np.median(values))
 
 
-def memory_cases(raw: Mapping[str, Any]) -> list[Case]:
-    """One case a variant of a run with ``--memory``; ``memory_above_local`` is in units of the parameters."""
+def summarize_memory(raw: Mapping[str, Any]) -> list[Case]:
+    """Return one dict per variant for ``--memory``; ``memory_above_local`` is relative to the parameters."""
     return [
         {
             "variant": name,
-            "extra_memory_bytes": _above(raw, name),
-            "memory_above_local": _above(raw, name) / raw["parameter_bytes"],
+            "extra_memory_bytes": _extra_memory_bytes(raw, name),
+            "memory_above_local": _extra_memory_bytes(raw, name) / raw["parameter_bytes"],
         }
         for name in raw["results"][0]
         if name != "none"
     ]
 
 
-class _Blocks:
-    """One variant's numbers, one for each block, of the slowest worker and of the host that sends most.
+class _BlockStats:
+    """One variant's measurements per block, of the slowest worker and of the host that sends most.
 
-    What one of the workers did not count is None.
+    A figure is None if any worker did not count it.
     """
 
     def __init__(self, raw: Mapping[str, Any], name: str, rates: Sequence[str]) -> None:
@@ -113,7 +115,7 @@ class _Blocks:
         self.wire_seconds = 0.0
         if not np.isnan(sent).any():
             first_workers = range(0, len(sent), raw["workers_per_host"])
-            # Bytes are a count: where a variant talks only now and then, a median would miss some of it.
+            # Use the mean: a median would miss the bytes of a variant that communicates only sometimes.
             hosts = np.add.reduceat(sent, first_workers).mean(1).tolist()
             self.sent = max(hosts)
             bits = [bits_per_second(rate) or math.inf for rate in rates]
@@ -121,8 +123,8 @@ class _Blocks:
             self.wire_seconds = framing * max(8 * own / rate for own, rate in zip(hosts, bits, strict=True))
 
 
-def _above(raw: Mapping[str, Any], name: str) -> int:
-    """Memory above that of ``none``, the largest over the workers."""
+def _extra_memory_bytes(raw: Mapping[str, Any], name: str) -> int:
+    """Return a variant's peak memory above that of ``none``, the maximum over the workers."""
     return max(int(own[name][0]) - int(own["none"][0]) for own in raw["results"])
 
 
@@ -139,11 +141,11 @@ COLUMNS = (
     ("extra, MB", "extra_memory_bytes", 1e-6, ".1f"),
     ("extra / parameters", "memory_above_local", 1, ".3f"),
 )
-"""Heading, key of a case, what it is multiplied by, how it is shown."""
+"""For each column: the heading, the key in a case, a scale factor and a format spec."""
 
 
-def table(cases: Sequence[Mapping[str, Any]], title: str) -> Table:
-    """A row for each variant; columns without a value are left out."""
+def build_table(cases: Sequence[Mapping[str, Any]], title: str) -> Table:
+    """Return a table with a row per variant, omitting empty columns."""
     columns = [column for column in COLUMNS if any(case.get(column[1]) is not None for case in cases)]
     shown = Table(header_style="bold", title=title)
     shown.add_column("variant", no_wrap=True)
@@ -156,16 +158,16 @@ def table(cases: Sequence[Mapping[str, Any]], title: str) -> Table:
     return shown
 
 
-def show(result: Mapping[str, Any]) -> None:
-    """Print the table, and below it what was left out and why."""
+def print_result(result: Mapping[str, Any]) -> None:
+    """Print the table, followed by the skipped variants and their reasons."""
     console = files.make_console()
-    console.print(table(result["cases"], result["what"]))
+    console.print(build_table(result["cases"], result["what"]))
     for name, reason in result["left_out"].items():
         console.print(f"left out: {name}\n  {reason}", markup=False, soft_wrap=True)
 
 
-def plot(path: Path, result: Mapping[str, Any]) -> None:
-    """Draw a bar for each variant, its quartiles, the compute time and each one's limit.
+def plot_result(path: Path, result: Mapping[str, Any]) -> None:
+    """Plot each variant's step time with its quartiles, its lower bound and the pure compute time.
 
     Raises:
         SettingsError: matplotlib is not installed, or the file cannot be written.

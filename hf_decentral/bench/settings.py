@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from hf_decentral.bench.namespaces import MOST_HOSTS
+from hf_decentral.bench.namespaces import MAX_HOSTS
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
@@ -24,64 +24,58 @@ MODELS: Table[tuple[int, ...]] = Table(
         "resnet-50": (),
     },
 )
-"""Of each GPT-2 its layers, width, heads, vocabulary and least number of positions."""
+"""For each GPT-2: layers, width, heads, vocabulary size and minimum number of positions."""
 
 SHAPES = ("uniform", "real", "scaled")
 
 
 @dataclass
 class Settings:
-    """What both measure, and where."""
+    """The model and the hosts to measure on, shared by the benchmark and the calibration."""
 
     hosts: int | None = option(
-        "Number of hosts; 4 if left out. Under a launcher (RANK is set): leave it out.", None, short=""
+        "Number of hosts; 4 if left out. Under a launcher (RANK is set): leave it out.", None
     )
-    workers_per_host: int | None = option("Workers of each host; 1 if left out.", None, short="")
+    workers_per_host: int | None = option("Workers of each host; 1 if left out.", None)
     link: str = option(
         "Rate of each host's link in both directions, such as 200mbit or 1gbit: every host is then a network "
         "namespace (needs root and iproute2). none: plain processes on loopback. Under a launcher nothing is "
         "shaped; there it names the network's own rate, for ratio_to_limit.",
         "none",
         metavar="RATE",
-        short="",
     )
-    rate_of: str | None = option(
-        "Other rates for some hosts: 2=50mbit,3=100mbit.", None, metavar="LIST", short=""
-    )
+    rate_of: str | None = option("Other rates for some hosts: 2=50mbit,3=100mbit.", None, metavar="LIST")
     latency: float = option(
-        "Seconds from host to host, one way, such as 0.02; needs --link.", 0.0, kw_only=True, short=""
+        "Seconds from host to host, one way, such as 0.02; needs --link.", 0.0, kw_only=True
     )
     step_seconds: float = option(
         "Emulate an accelerator: layers that sleep this long in a step, a third of it forward, the rest "
         "backward. Else --model computes; on few cores it competes with the network for them.",
         0.0,
-        short="",
     )
-    parameter_bytes: float = option("Bytes of that model's float32 parameters, such as 20e6.", 20e6, short="")
+    parameter_bytes: float = option("Bytes of the emulated model's float32 parameters, such as 20e6.", 20e6)
     shapes: str = option(
-        "That model's parameters. uniform: 16 equal matrices, constant gradients. real: those of --model, a "
+        "Emulated parameters. uniform: 16 equal matrices, constant gradients. real: those of --model, a "
         "GPT-2, with random gradients. scaled: the same, resized to --parameter-bytes.",
         "uniform",
         kw_only=True,
-        short="",
     )
-    model: str = option(f"One of {', '.join(MODELS.names())}; random data.", "gpt2-tiny", short="")
-    batch_size: int = option("Rows of a worker's batch.", 4, short="")
-    block_size: int = option("Tokens of a row, for gpt2.", 64, short="")
+    model: str = option(f"One of {', '.join(MODELS.names())}; random data.", "gpt2-tiny")
+    batch_size: int = option("Batch size of each worker.", 4)
+    block_size: int = option("Sequence length, for GPT-2.", 64)
     slow_worker: str | None = option(
         "Only these workers are ever slow, as 3=2: worker 3 takes twice as long, in every step or at random "
         "ones with --jitter. 3 alone: as long as --slowdown says. Emulated accelerator only.",
         None,
         metavar="LIST",
-        short="",
     )
     jitter: float = option(
-        "Chance that a worker is slow in a step, from 0 to 1; emulated accelerator only.", 0.0, short=""
+        "Chance that a worker is slow in a step, from 0 to 1; emulated accelerator only.", 0.0
     )
-    slowdown: float = option("How many times longer a slow step computes.", 1.3, short="")
-    seed: int = option("Seed of weights, data and slow steps.", 0, short="")
-    emulate_ms: float | None = option("Former --step-seconds, in milliseconds.", None, hidden=True, short="")
-    emulate_mb: float | None = option("Former --parameter-bytes, in MB.", None, hidden=True, short="")
+    slowdown: float = option("How many times longer a slow step computes.", 1.3)
+    seed: int = option("Seed of weights, data and slow steps.", 0)
+    emulate_ms: float | None = option("Former --step-seconds, in milliseconds.", None, hidden=True)
+    emulate_mb: float | None = option("Former --parameter-bytes, in MB.", None, hidden=True)
     apart: bool = False  # these two are flags of a benchmark only
     memory: bool = False
 
@@ -92,7 +86,7 @@ class Settings:
             self.parameter_bytes, self.emulate_mb = self.emulate_mb * 1e6, None
 
     def check(self) -> None:
-        """Refuse wrong settings, as far as they are known to be wrong without workers."""
+        """Raise for settings that can be found invalid without starting workers."""
         for name, (low, high) in _RANGES.items():
             value = getattr(self, name, None)
             if value is not None and not low <= value <= high:
@@ -108,7 +102,7 @@ class Settings:
                 )
         bits_per_second(self.link)
         if not self.step_seconds:
-            MODELS[self.model]  # or an error with the nearest name
+            MODELS[self.model]  # raises for an unknown name
         if self.latency and self.link == "none":
             raise SettingsError(
                 f"--latency {self.latency:g} was given without --link",
@@ -126,12 +120,12 @@ class Settings:
 
     @property
     def workers(self) -> tuple[int, int]:
-        """How many hosts are started without a launcher, and workers on each of them."""
+        """The number of hosts to start without a launcher, and of workers on each."""
         return self.hosts or 4, self.workers_per_host or 1
 
     @property
     def slow(self) -> dict[int, float]:
-        """The workers that alone are slow, and how many times longer each of them computes."""
+        """The factor on the compute time of each worker that ``--slow-worker`` names."""
         factors = {}
         for given in split(self.slow_worker or ""):
             worker, _, factor = given.partition("=")
@@ -141,11 +135,13 @@ class Settings:
                 factors[-1] = 0.0
             if min(factors) < 0 or not 1 <= min(factors.values()) < math.inf:
                 advice = "write for example --slow-worker 3=2: worker 3 takes twice as long"
-                raise out_of_range("--slow-worker", given, "WORKER=FACTOR, with a factor from 1 on", advice)
+                raise out_of_range(
+                    "--slow-worker", given, "WORKER=FACTOR, with a factor of 1 or more", advice
+                )
         return factors
 
-    def rates(self, hosts: int) -> list[str]:
-        """The rate of every host."""
+    def get_link_rates(self, hosts: int) -> list[str]:
+        """Return each host's link rate, from ``--link`` and ``--rate-of``."""
         rates = [self.link] * hosts
         for given in split(self.rate_of or ""):
             host, _, rate = given.partition("=")
@@ -155,7 +151,7 @@ class Settings:
                     f"--rate-of {given!r} was given",
                     f"expected HOST=RATE with a host from 0 to {hosts - 1}, such as 2=50mbit, and a --link "
                     "with a rate",
-                    "mend it or leave it out; all hosts then have the rate of --link",
+                    "correct it or leave it out; all hosts then have the rate of --link",
                 )
             bits_per_second(rate)
             rates[int(host)] = rate
@@ -163,7 +159,7 @@ class Settings:
 
 
 _RANGES = {
-    "hosts": (1, MOST_HOSTS),
+    "hosts": (1, MAX_HOSTS),
     "workers_per_host": (1, math.inf),
     "step_seconds": (0, 1e3),
     "parameter_bytes": (1e3, 1e12),
@@ -182,7 +178,7 @@ _RANGES = {
 
 @dataclass
 class Benchmark(Settings):
-    """What ``hf-decentral bench`` measures."""
+    """The flags of ``hf-decentral bench``."""
 
     variants: str = option(
         "Ways to train: none (no communication; always measured), ddp (default bucket), ddp:4mb, ddp_tuned "
@@ -191,37 +187,30 @@ class Benchmark(Settings):
         "optionally followed by +AVERAGING, +whole or +fsdp: aer,'every(8, ring)',aer+int4.",
         "none,ddp,ddp_tuned,aer,complete",
         metavar="LIST",
-        short="",
     )
-    blocks: int = option("Blocks of each variant; they alternate.", 9, short="")
-    steps: int = option(
-        "Counted steps of a block; best a multiple of the period of what is compared.", 8, short=""
-    )
-    warmup: int = option("Steps before them in each block that are not counted.", 2, short="")
-    apart: bool = option("For our variants, as if every worker had a host of its own.", False, short="")
-    memory: bool = option("Measure memory and not time: SGD on --memory-mb of parameters.", False, short="")
-    memory_mb: int = option("MiB of parameters in that measurement.", 256, short="")
-    json: str | None = option("Write the result there.", None, metavar="FILE", short="")
-    png: str | None = option("Draw the result there (needs matplotlib).", None, metavar="FILE", short="")
+    blocks: int = option("Blocks of each variant; they alternate.", 9)
+    steps: int = option("Timed steps per block; best a multiple of the topologies' periods.", 8)
+    warmup: int = option("Untimed steps at the start of each block.", 2)
+    apart: bool = option("Let gossip treat every worker as a separate host.", False)
+    memory: bool = option("Measure memory and not time: SGD on --memory-mb of parameters.", False)
+    memory_mb: int = option("MiB of parameters in that measurement.", 256)
+    json: str | None = option("Write the result there.", None, metavar="FILE")
+    png: str | None = option("Draw the result there (needs matplotlib).", None, metavar="FILE")
     profile: str | None = option(
-        "For a Chrome trace of one more block of each variant, of worker 0.", None, metavar="FOLDER", short=""
+        "Write worker 0's Chrome trace of one extra block per variant there.", None, metavar="FOLDER"
     )
 
     @property
     def names(self) -> list[str]:
-        """The variants that are asked for, each once, the unit of compute first."""
+        """The requested variants without duplicates, starting with the baseline ``none``."""
         asked = ("none" if name == "local" else name for name in split(self.variants))
         return list(dict.fromkeys(["none", *asked]))
 
 
 @dataclass
 class Calibration(Settings):
-    """What ``hf-decentral calibrate`` measures."""
+    """The flags of ``hf-decentral calibrate``."""
 
-    seconds: float = option(
-        "About how long to measure, without starting and the first steps.", 60.0, short=""
-    )
-    out: str = option("Write the result there.", "cluster.json", metavar="FILE", short="")
-    force: bool = option(
-        "Write it also where repeats differ too much, with its uncertainty.", False, short=""
-    )
+    seconds: float = option("Approximate seconds to measure, excluding startup and warm-up.", 60.0)
+    out: str = option("Write the result there.", "cluster.json", metavar="FILE")
+    force: bool = option("Write the result even if repeats differ too much.", False)

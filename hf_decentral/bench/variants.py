@@ -1,9 +1,9 @@
-"""Ways to keep workers together: one row a variant.
+"""The synchronization methods that the benchmark compares, and the parser of their names.
 
-A name may have an argument behind a colon (``ddp:4mb``). What is in no row is one of ours: a topology, by
-name or as an expression, with the averaging method and other switches behind plus signs (``aer+bf16``).
+A name may have an argument after a colon (``ddp:4mb``). A name that is not in the table is a gossip variant:
+a topology, followed by an averaging method and other switches after plus signs (``aer+bf16``).
 
-torch is imported where a variant is made, so that a misspelt name is answered at once.
+torch is imported only when a variant is built, so that a misspelt name is reported at once.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ DECENT_TOPOLOGIES = {
 """Decent-DP's name of each topology, by our name and by its own."""
 
 WHOLE, SHARDED, EARLY = "whole", "fsdp", "early"
-"""Behind a plus sign: all parameters travel in one bucket; a host is one worker, whose model FSDP2 shards."""
+"""Switches after a plus sign. ``whole``: use a single bucket. ``fsdp``: each host is one sharded worker."""
 
 DEFAULT_BUCKET = "default"
 BUCKETS = (DEFAULT_BUCKET, "1mb", "4mb", "10mb")
@@ -47,54 +47,54 @@ BUCKETS = (DEFAULT_BUCKET, "1mb", "4mb", "10mb")
 
 @dataclass
 class Loop:
-    """A model that trains, prepared for a variant."""
+    """A model and optimizer prepared for training with one variant."""
 
-    called: nn.Module  # in the forward pass
+    module: nn.Module  # the model, or its wrapper, to call for the forward pass
     optimizer: Any  # steps after the backward pass; None: the variant steps in the backward pass
-    settle: Callable[[], object] = lambda: None  # waits until nothing of it is on the wire
-    handle: Gossip | QuantizedAllReduce | None = None  # counts bytes and seconds, if the variant is ours
+    finish_transfers: Callable[[], object] = lambda: None  # waits until nothing is in flight
+    handle: Gossip | QuantizedAllReduce | None = None  # counts bytes and seconds, for this package's variants
     close: Callable[[], object] = lambda: None  # frees its threads and process groups
 
 
 @dataclass(frozen=True)
 class Setup:
-    """What a variant is made of."""
+    """The model, optimizer factory and layout from which a variant is built."""
 
     model: nn.Module
     optimizer: Callable[[Any], torch.optim.Optimizer]
-    argument: str  # what stood behind the colon, else an empty text
+    argument: str  # the text after the colon, or empty
     workers_per_host: int
     workers: int
-    apart: bool = False  # for ours, as if every worker had a host of its own
+    apart: bool = False  # let gossip treat every worker as a separate host
 
-    def local(self) -> torch.optim.Optimizer:
-        """The local optimizer of the whole model."""
+    def build_optimizer(self) -> torch.optim.Optimizer:
+        """Return a new local optimizer for the whole model."""
         return self.optimizer(self.model.parameters())
 
-    def wrapped(self, bucket: str = "") -> DistributedDataParallel:
-        """The model under DDP, with a bucket size such as ``"4mb"``."""
+    def wrap_in_ddp(self, bucket: str = "") -> DistributedDataParallel:
+        """Return the model wrapped in DDP, with a bucket size such as ``"4mb"``."""
         from torch.nn.parallel import DistributedDataParallel
 
         size = None if bucket in ("", DEFAULT_BUCKET) else float(bucket.removesuffix("mb"))
         return DistributedDataParallel(self.model, bucket_cap_mb=size)
 
 
-def _ddp(setup: Setup) -> Loop:
-    return Loop(setup.wrapped(setup.argument), setup.local())
+def _build_ddp(setup: Setup) -> Loop:
+    return Loop(setup.wrap_in_ddp(setup.argument), setup.build_optimizer())
 
 
-def _halved(name: str, setup: Setup) -> Loop:
-    """DDP whose gradients travel in half precision, by a hook of torch."""
+def _build_half_precision_ddp(name: str, setup: Setup) -> Loop:
+    """Build DDP with one of torch's hooks that send gradients in half precision."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
-    hook, wrapped = getattr(default_hooks, name), setup.wrapped(setup.argument or "1mb")
-    # By its name DDP refuses the one for bf16 without NCCL, though gloo can do it.
+    hook, wrapped = getattr(default_hooks, name), setup.wrap_in_ddp(setup.argument or "1mb")
+    # The lambda hides the hook's name: DDP refuses the bf16 hook without NCCL, though gloo supports it.
     wrapped.register_comm_hook(None, lambda state, bucket: hook(state, bucket))
-    return Loop(wrapped, setup.local())
+    return Loop(wrapped, setup.build_optimizer())
 
 
-def _coded(code: str, setup: Setup) -> Loop:
-    """DDP whose gradients travel in our codes; those of a single host as they are."""
+def _build_quantized_ddp(fmt: str, setup: Setup) -> Loop:
+    """Build DDP with the quantized All-Reduce; on a single host, plain DDP."""
     from torch.nn.parallel import DistributedDataParallel
 
     from hf_decentral.engine.all_reduce import QuantizedAllReduce, suggest_bucket_mb
@@ -102,34 +102,34 @@ def _coded(code: str, setup: Setup) -> Loop:
     wrapped = DistributedDataParallel(setup.model, bucket_cap_mb=suggest_bucket_mb(setup.model))
     hosts = [worker // setup.workers_per_host for worker in range(setup.workers)]
     if len(set(hosts)) == 1:
-        return Loop(wrapped, setup.local())
-    handler = QuantizedAllReduce(code, hosts)
+        return Loop(wrapped, setup.build_optimizer())
+    handler = QuantizedAllReduce(fmt, hosts)
     handler.attach(wrapped)
-    return Loop(wrapped, setup.local(), handle=handler, close=handler.close)
+    return Loop(wrapped, setup.build_optimizer(), handle=handler, close=handler.close)
 
 
-def _powersgd(setup: Setup) -> Loop:
-    """PowerSGD (Vogels et al. 2019, arXiv 1905.13727); the argument is the rank, 1 if left out."""
+def _build_powersgd(setup: Setup) -> Loop:
+    """Build DDP with PowerSGD (Vogels et al. 2019, arXiv 1905.13727); the argument is the rank (1)."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
     # On gloo the hook starts collectives from callbacks, so several buckets race and abort the process.
-    wrapped = setup.wrapped("1000000mb" if next(setup.model.parameters()).is_cpu else "")
+    wrapped = setup.wrap_in_ddp("1000000mb" if next(setup.model.parameters()).is_cpu else "")
     # Its first steps are an ordinary All-Reduce; 2 is the fewest that it takes.
     state = powerSGD_hook.PowerSGDState(None, int(setup.argument or 1), start_powerSGD_iter=2)
     wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-    return Loop(wrapped, setup.local())
+    return Loop(wrapped, setup.build_optimizer())
 
 
 @cache
-def _host_group(workers_per_host: int) -> Any:
-    """The process group of this worker's host, made once. Collective."""
+def _get_host_group(workers_per_host: int) -> Any:
+    """Return the process group of this worker's host. The first call is collective."""
     import torch.distributed as dist
 
     return dist.new_subgroups(workers_per_host)[0]  # type: ignore[no-untyped-call]
 
 
-def _post_local_sgd(setup: Setup) -> Loop:
-    """Post-local SGD (Lin et al. 2020, arXiv 1808.07217) as torch has it, from the first step on.
+def _build_post_local_sgd(setup: Setup) -> Loop:
+    """Build torch's post-local SGD (Lin et al. 2020, arXiv 1808.07217), active from the first step.
 
     Gradients are averaged inside a host in every step; parameters over all workers in every 4th step, or as
     often as the argument says.
@@ -138,15 +138,15 @@ def _post_local_sgd(setup: Setup) -> Loop:
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
     from torch.distributed.optim import PostLocalSGDOptimizer
 
-    wrapped, group = setup.wrapped(), _host_group(setup.workers_per_host)
+    wrapped, group = setup.wrap_in_ddp(), _get_host_group(setup.workers_per_host)
     state = hook.PostLocalSGDState(None, group, 0)  # type: ignore[no-untyped-call]
     wrapped.register_comm_hook(state, hook.post_localSGD_hook)
     averager = PeriodicModelAverager(int(setup.argument or 4), warmup_steps=0)
-    return Loop(wrapped, PostLocalSGDOptimizer(setup.local(), averager))
+    return Loop(wrapped, PostLocalSGDOptimizer(setup.build_optimizer(), averager))
 
 
-def _decent_dp(setup: Setup) -> Loop:
-    """Decent-DP (From Promise to Practice, arXiv 2410.11998), which steps inside backward."""
+def _build_decent_dp(setup: Setup) -> Loop:
+    """Build Decent-DP (From Promise to Practice, arXiv 2410.11998), which steps during backward."""
     try:
         from decent_dp.ddp import DecentralizedDataParallel
         from loguru import logger
@@ -167,45 +167,45 @@ def _decent_dp(setup: Setup) -> Loop:
 
 
 @cache
-def _mesh(device: str, hosts: int, workers_per_host: int) -> DeviceMesh:
-    """All processes, by their hosts; made once. Collective."""
+def _get_mesh(device: str, hosts: int, workers_per_host: int) -> DeviceMesh:
+    """Return the device mesh of hosts by workers. The first call is collective."""
     from torch.distributed.device_mesh import init_device_mesh
 
     return init_device_mesh(device, (hosts, workers_per_host), mesh_dim_names=("replicate", "shard"))
 
 
-def _shard(setup: Setup, replicated: bool) -> DeviceMesh:
-    """Let FSDP2 shard each layer inside a host, and average gradients over the hosts if ``replicated``."""
+def _apply_fsdp(setup: Setup, replicated: bool) -> DeviceMesh:
+    """Shard each layer inside its host with FSDP2; if ``replicated``, also average gradients across hosts."""
     from torch import nn
     from torch.distributed.fsdp import fully_shard
 
     device = next(setup.model.parameters()).device.type
-    mesh = _mesh(device, setup.workers // setup.workers_per_host, setup.workers_per_host)
+    mesh = _get_mesh(device, setup.workers // setup.workers_per_host, setup.workers_per_host)
     lists = [module for module in setup.model.modules() if isinstance(module, nn.ModuleList)]
     for module in [*(layer for layers in lists for layer in layers), setup.model]:
         fully_shard(module, mesh=mesh if replicated else mesh["shard"])
     return mesh
 
 
-def _hsdp(setup: Setup) -> Loop:
-    """FSDP2 alone: shards inside a host, an All-Reduce of their gradients between hosts."""
-    _shard(setup, replicated=True)
-    return Loop(setup.model, setup.local())
+def _build_hsdp(setup: Setup) -> Loop:
+    """Build hybrid-sharded FSDP2: shards inside a host, and an All-Reduce of gradients between hosts."""
+    _apply_fsdp(setup, replicated=True)
+    return Loop(setup.model, setup.build_optimizer())
 
 
-def _ours(setup: Setup) -> Loop:
-    """Every option of ours goes through here."""
+def _build_gossip(setup: Setup) -> Loop:
+    """Build a gossip variant from its name: topology, averaging method and switches."""
     from hf_decentral.engine import decentralize, gossip
 
-    name, method, switches = _parts(setup.argument)
+    name, method, switches = _split_gossip_name(setup.argument)
     options: dict[str, Any] = {"bucket_mb": 1e6} if WHOLE in switches else {}
     if EARLY in switches:  # a released switch; decentralize warns that it has no effect
         options["early"] = True
     if SHARDED in switches:
-        options["mesh"] = _shard(setup, replicated=False)["replicate"]
+        options["mesh"] = _apply_fsdp(setup, replicated=False)["replicate"]
     elif setup.apart:
         options["hosts"] = list(range(setup.workers))
-    optimizer = setup.local()  # of the shards, where there are any
+    optimizer = setup.build_optimizer()  # after sharding, which replaces the parameters
     decentralize(optimizer, name, model=setup.model, averaging=method, **options)
     handle = gossip(optimizer)
 
@@ -217,36 +217,36 @@ def _ours(setup: Setup) -> Loop:
 
 
 @dataclass(frozen=True)
-class Entry:
-    """One row of the table."""
+class VariantSpec:
+    """How to build a variant, and which argument it accepts."""
 
     make: Callable[[Setup], Loop]
-    argument: str = ""  # what may stand behind the colon, as a regular expression
-    expected: str = "no argument"  # the same in words
+    argument: str = ""  # regular expression for the text after the colon
+    expected: str = "no argument"  # its description, for error messages
 
 
 _SIZE = r"\d+(\.\d+)?mb"
 
-TABLE: dict[str, Entry] = {
-    "none": Entry(lambda setup: Loop(setup.model, setup.local())),
-    "ddp": Entry(_ddp, _SIZE, "the size of a bucket in MiB, such as ddp:4mb"),
-    "ddp_tuned": Entry(_ddp),
+TABLE: dict[str, VariantSpec] = {
+    "none": VariantSpec(lambda setup: Loop(setup.model, setup.build_optimizer())),
+    "ddp": VariantSpec(_build_ddp, _SIZE, "the size of a bucket in MiB, such as ddp:4mb"),
+    "ddp_tuned": VariantSpec(_build_ddp),
     **{
-        f"ddp_{half}": Entry(
-            partial(_halved, f"{half}_compress_hook"),
+        f"ddp_{half}": VariantSpec(
+            partial(_build_half_precision_ddp, f"{half}_compress_hook"),
             _SIZE,
             f"the size of a bucket in MiB, such as ddp_{half}:4mb",
         )
         for half in ("fp16", "bf16")
     },
-    **{f"allreduce+{code}": Entry(partial(_coded, code)) for code in QUANTIZED},
-    "hsdp": Entry(_hsdp),
-    "ddp_powersgd": Entry(_powersgd, r"[1-9]\d*", "a rank, such as ddp_powersgd:4"),
-    "post_local_sgd": Entry(
-        _post_local_sgd, r"[1-9]\d*", "the steps between two averages, such as post_local_sgd:4"
+    **{f"allreduce+{fmt}": VariantSpec(partial(_build_quantized_ddp, fmt)) for fmt in QUANTIZED},
+    "hsdp": VariantSpec(_build_hsdp),
+    "ddp_powersgd": VariantSpec(_build_powersgd, r"[1-9]\d*", "a rank, such as ddp_powersgd:4"),
+    "post_local_sgd": VariantSpec(
+        _build_post_local_sgd, r"[1-9]\d*", "the steps between two averages, such as post_local_sgd:4"
     ),
-    "decent_dp": Entry(
-        _decent_dp,
+    "decent_dp": VariantSpec(
+        _build_decent_dp,
         "|".join(DECENT_TOPOLOGIES),
         f"a topology that it knows: {', '.join(DECENT_TOPOLOGIES)}",
     ),
@@ -255,20 +255,20 @@ TABLE: dict[str, Entry] = {
 
 @dataclass(frozen=True)
 class Variant:
-    """A name that was read."""
+    """A parsed variant name."""
 
     name: str
-    entry: Entry
-    argument: str = ""  # what stands behind the colon; of ours, the whole name
+    entry: VariantSpec
+    argument: str = ""  # the text after the colon; for gossip, the whole name
 
     @property
-    def foreign(self) -> bool:
-        """Whether it is code of others, which may fail where ours must not."""
-        return self.entry.make is not _ours
+    def skips_on_error(self) -> bool:
+        """Whether a failure only skips this variant; a failure of gossip stops the benchmark."""
+        return self.entry.make is not _build_gossip
 
 
 def read(name: str) -> Variant:
-    """The variant of that name."""
+    """Parse a name such as ``"ddp:4mb"`` or ``"aer+int4"``."""
     family, colon, argument = name.partition(":")
     if family in TABLE:
         entry = TABLE[family]
@@ -276,25 +276,25 @@ def read(name: str) -> Variant:
         if needed and not (entry.argument and re.fullmatch(entry.argument, argument)):
             raise _bad_argument(name, entry.expected)
         return Variant(name, entry, argument)
-    known = _parts(name)[0]
+    known = _split_gossip_name(name)[0]
     if known not in topology.names() and "(" not in known:
         raise unknown_name("variant", known, [*TABLE, *topology.names()])
-    return Variant(name, Entry(_ours), name)
+    return Variant(name, VariantSpec(_build_gossip), name)
 
 
-def check(names: Sequence[str], hosts: int, workers_per_host: int = 1) -> list[Variant]:
-    """Read all names, and see that the workers of these hosts can form the topologies among them."""
+def parse_variants(names: Sequence[str], hosts: int, workers_per_host: int = 1) -> list[Variant]:
+    """Parse all names, and check that each topology supports this number of hosts and workers."""
     variants = [read(name) for name in names]
     for variant in variants:
-        if not variant.foreign:
-            name, _, switches = _parts(variant.name)
+        if not variant.skips_on_error:
+            name, _, switches = _split_gossip_name(variant.name)
             topology.build(name, hosts if SHARDED in switches else hosts * workers_per_host)
     return variants
 
 
-def _parts(name: str) -> tuple[str, str, list[str]]:
-    """Topology, averaging method and further switches of one of ours."""
-    who, *words = [part.strip() for part in name.split("+")]
+def _split_gossip_name(name: str) -> tuple[str, str, list[str]]:
+    """Split a gossip variant's name into topology, averaging method and switches."""
+    topology_name, *words = [part.strip() for part in name.split("+")]
     switches = [word for word in words if word in (WHOLE, SHARDED, EARLY)]
     methods = [word for word in words if word not in switches]
     for method in methods:
@@ -302,10 +302,10 @@ def _parts(name: str) -> tuple[str, str, list[str]]:
         averaging.build(method)
     if len(methods) > 1:
         raise _bad_argument(name, "one averaging method at most")
-    return who, methods[0] if methods else "plain", switches
+    return topology_name, methods[0] if methods else "plain", switches
 
 
 def _bad_argument(variant: str, expected: str) -> SettingsError:
     return SettingsError(
-        f"variant {variant!r} was given", f"expected {expected}", "mend it or leave the colon out"
+        f"variant {variant!r} was given", f"expected {expected}", "correct it or leave the colon out"
     )

@@ -1,4 +1,4 @@
-"""Compares gossip and quantized All-Reduce with a plain All-Reduce, over NCCL if every worker has a GPU.
+"""Compare gossip and quantized All-Reduce with a plain All-Reduce, over NCCL if every worker has a GPU.
 
 ``hf-decentral doctor`` runs this module on one machine; under torchrun it checks a cluster.
 """
@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.bench.models import World, join
+from hf_decentral.bench.models import World, init_world
 from hf_decentral.bench.settings import Settings
 from hf_decentral.codecs.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
@@ -31,21 +31,21 @@ _DELAY_CYCLES = 2 * 10**8  # about 0.1 s, much longer than the model's backward 
 NO_COMPILER = "torch.compile failed, so the quantizer stays eager"
 
 
-def _model(world: World, layers: int = 2) -> nn.Sequential:
+def _build_model(world: World, layers: int = 2) -> nn.Sequential:
     torch.manual_seed(world.worker)
     return nn.Sequential(*(nn.Linear(_WIDTH, _WIDTH) for _ in range(layers))).to(world.device)
 
 
-def _flat(tensors: Iterable[Tensor | None]) -> Tensor:
+def _flatten(tensors: Iterable[Tensor | None]) -> Tensor:
     return torch.cat([to_local(tensor.detach()).flatten() for tensor in tensors if tensor is not None])
 
 
-def _mean_(own: Tensor) -> Tensor:
+def _all_reduce_mean_(own: Tensor) -> Tensor:
     dist.all_reduce(own.div_(dist.get_world_size()))
     return own
 
 
-def _error(result: Tensor, expected: Tensor) -> float:
+def _relative_error(result: Tensor, expected: Tensor) -> float:
     return float((result - expected).norm() / expected.norm())
 
 
@@ -53,32 +53,37 @@ def _splits_in_two(world: World) -> bool:
     return world.workers >= 4 and world.workers % 2 == 0
 
 
-def _share_hosts(world: World) -> tuple[int, ...]:
+def _assign_shared_hosts(world: World) -> tuple[int, ...]:
     """Return two equal hosts of several workers, or else one host of all."""
     return tuple(2 * worker // world.workers * _splits_in_two(world) for worker in range(world.workers))
 
 
-def _gossip(averaging: str, world: World, shared_hosts: bool = False) -> float:
-    """One round among all workers gives the mean of their local updates."""
-    model = _model(world)
+def _check_gossip(averaging: str, world: World, shared_hosts: bool = False) -> float:
+    """Return the relative error of one gossip round among all workers against the exact mean."""
+    model = _build_model(world)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    topology, hosts = ("hierarchical", _share_hosts(world)) if shared_hosts else ("complete", None)
+    topology, hosts = ("hierarchical", _assign_shared_hosts(world)) if shared_hosts else ("complete", None)
     handle = gossip(decentralize(optimizer, topology, averaging=averaging, hosts=hosts))
     for parameter in model.parameters():
         parameter.grad = torch.randn_like(parameter)
     optimizer.step()
-    own = _flat(model.parameters())
+    own = _flatten(model.parameters())
     handle.remove()
-    error = _error(_flat(model.parameters()), _mean_(own))
+    error = _relative_error(_flatten(model.parameters()), _all_reduce_mean_(own))
     handle.transport.release()
     return error
 
 
-def _all_reduce(code: str, world: World, shared_hosts: bool = False, compiled: bool = False) -> float | None:
-    """Over several steps the residuals make up for all but the last quantization error."""
-    model = _model(world)
+def _check_all_reduce(
+    fmt: str, world: World, shared_hosts: bool = False, compiled: bool = False
+) -> float | None:
+    """Return the relative error of quantized gradients summed over several steps; None if compiling fails.
+
+    Error feedback cancels all but the last step's quantization error.
+    """
+    model = _build_model(world)
     wrapped = DistributedDataParallel(model)
-    handler = QuantizedAllReduce(code, _share_hosts(world) if shared_hosts else None)
+    handler = QuantizedAllReduce(fmt, _assign_shared_hosts(world) if shared_hosts else None)
     handler.attach(wrapped)
     if compiled and not all(world.gather(handler.compile())):
         handler.close()
@@ -86,23 +91,26 @@ def _all_reduce(code: str, world: World, shared_hosts: bool = False, compiled: b
     reference, means = deepcopy(model), []
     for x in torch.randn(_STEPS, 32, _WIDTH, device=world.device):
         model.zero_grad()
-        for called in (reference, wrapped):
-            called(x).sin().sum().backward()
-        means.append(_flat(p.grad for p in model.parameters()))
+        for module in (reference, wrapped):
+            module(x).sin().sum().backward()
+        means.append(_flatten(p.grad for p in model.parameters()))
     total = torch.stack(means).sum(0)
-    error = _error(total, _mean_(_flat(p.grad for p in reference.parameters())))
+    error = _relative_error(total, _all_reduce_mean_(_flatten(p.grad for p in reference.parameters())))
     equal = len(set(world.gather(int(total.view(torch.int32).sum())))) == 1
     handler.close()
     return error if equal else float("inf")  # replicas would drift apart
 
 
-def _fsdp(world: World) -> float:
-    """FSDP2 in bf16 frees each layer's buffer early: a reduction that starts late must still find it."""
+def _check_fsdp(world: World) -> float:
+    """Return the relative error of the quantized All-Reduce under FSDP2 in bf16.
+
+    FSDP2 frees each layer's buffer early, and a reduction that starts late must still find it.
+    """
     shards = 2 if _splits_in_two(world) else 1
     mesh = init_device_mesh(
         world.device.type, (world.workers // shards, shards), mesh_dim_names=("dp", "shard")
     )
-    model = _model(world, layers=4)
+    model = _build_model(world, layers=4)
     for parameter in model.parameters():
         dist.broadcast(parameter.detach(), src=0)
     reference = deepcopy(model).bfloat16()
@@ -117,26 +125,35 @@ def _fsdp(world: World) -> float:
             on_stream(partial(torch.cuda._sleep, _DELAY_CYCLES), lane=0)
         loss.backward()
     means = (
-        _mean_(_flat([p.grad]).float()).chunk(shards)[world.worker % shards] for p in reference.parameters()
+        _all_reduce_mean_(_flatten([p.grad]).float()).chunk(shards)[world.worker % shards]
+        for p in reference.parameters()
     )
-    error = _error(_flat(p.grad for p in model.parameters()), _flat(means))
+    error = _relative_error(_flatten(p.grad for p in model.parameters()), _flatten(means))
     handler.close()
     return error
 
 
 Cases = dict[str, tuple[Callable[[World], float | None], float]]
-"""What returns a relative error (None: it cannot compile), and the largest one that rounding explains."""
+"""By name: a check that returns a relative error (None if it cannot compile), and its tolerance."""
 
 CASES: Cases = {
-    "gossip": (partial(_gossip, "plain"), 1e-5),
-    "gossip int8": (partial(_gossip, "int8"), 0.1),
-    "gossip on shared hosts": (partial(_gossip, "plain", shared_hosts=True), 1e-5),
-    **{f"All-Reduce {name}": (partial(_all_reduce, name), FORMATS[name].tolerance) for name in QUANTIZED},
-    "int4 on shared hosts": (partial(_all_reduce, "int4", shared_hosts=True), FORMATS["int4"].tolerance),
-    "int8 under FSDP2 in bf16": (_fsdp, 0.05),
+    "gossip": (partial(_check_gossip, "plain"), 1e-5),
+    "gossip int8": (partial(_check_gossip, "int8"), 0.1),
+    "gossip on shared hosts": (partial(_check_gossip, "plain", shared_hosts=True), 1e-5),
+    **{
+        f"All-Reduce {name}": (partial(_check_all_reduce, name), FORMATS[name].tolerance)
+        for name in QUANTIZED
+    },
+    "int4 on shared hosts": (
+        partial(_check_all_reduce, "int4", shared_hosts=True),
+        FORMATS["int4"].tolerance,
+    ),
+    "int8 under FSDP2 in bf16": (_check_fsdp, 0.05),
 }
 # Last, since a process keeps its compiled quantizers.
-COMPILED: Cases = {"int4 compiled": (partial(_all_reduce, "int4", compiled=True), FORMATS["int4"].tolerance)}
+COMPILED: Cases = {
+    "int4 compiled": (partial(_check_all_reduce, "int4", compiled=True), FORMATS["int4"].tolerance)
+}
 
 
 def verify(world: World, cases: Cases = CASES) -> tuple[bool, str]:
@@ -154,11 +171,11 @@ def verify(world: World, cases: Cases = CASES) -> tuple[bool, str]:
 
 
 def main() -> None:
-    """Be one of the workers that torchrun's variables describe."""
+    """Run the checks as one of the workers that torchrun's variables describe."""
     parser = ArgumentParser(description=__doc__)
     parser.add_argument("--compile", action="store_true", help="check the compiled quantizer on CPUs too")
     asked = parser.parse_args().compile
-    world = join(Settings())
+    world = init_world(Settings())
     compiles = asked or world.device.type == "cuda"
     passed, report = verify(world, CASES | COMPILED if compiles else CASES)
     report += "" if compiles else "; --compile also checks the compiled quantizer"

@@ -1,4 +1,4 @@
-"""The first steps of a run that chooses its topology: nothing is sent, and the cluster is measured."""
+"""The first steps of a ``topology="auto"`` run, in which workers train alone and the cluster is measured."""
 
 from __future__ import annotations
 
@@ -16,101 +16,107 @@ from hf_decentral.engine.gradients import count_trained_bytes
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.timing.calibration import Measurements, measure_cluster
-from hf_decentral.timing.codec_costs import shapes_of
+from hf_decentral.timing.codec_costs import get_trained_shapes
 from hf_decentral.timing.measured import Measured
-from hf_decentral.timing.timers import Steps, StepTimer
+from hf_decentral.timing.timers import StepSummary, StepTimer
 from hf_decentral.topology.base import Topology
 
-# Links are probed, and codes are timed, for as long as so many steps take: a hundredth of a run of 400.
-# Steps of milliseconds would leave too little to measure anything: hence the least and the most seconds.
+# The time budgets for probing links and timing codecs, in steps: together 1 % of a 400-step run. They are
+# clamped to a range of seconds, since steps of milliseconds would leave too little time to measure.
 _PROBE_STEPS, _PROBE_SECONDS = 3.0, (0.3, 5.0)
 _CODEC_STEPS, _CODEC_SECONDS = 1.0, (0.1, 2.0)
-_CODED_BYTES = 12_000_000  # parameters that are encoded for it; all of a larger model take a multiple
+_MAX_CODEC_BYTES = 12_000_000  # codecs are timed on at most this much, and the result is scaled
 
-_WARM_UP = 2  # first steps, slower than the others, which do not count
-_COUNTED = 8  # steps that are timed
-TRIAL = _WARM_UP + _COUNTED + 1  # steps until the choice, which is made at the end of one that does not count
-LEAST = _WARM_UP + _COUNTED // 2 + 1  # steps of a trial that goes on from a checkpoint
+_WARM_UP = 2  # the first steps are slower, and are not timed
+_TIMED_STEPS = 8
+TRIAL = _WARM_UP + _TIMED_STEPS + 1  # the choice is made at the end of one more, untimed step
+MIN_RESUMED_STEPS = _WARM_UP + _TIMED_STEPS // 2 + 1  # for a trial that resumes from a checkpoint
 
 
-Among = tuple[list[str], list[str] | None]
-"""Topologies to choose from, and averaging methods; None: the usual ones."""
+Choices = tuple[list[str], list[str] | None]
+"""The topologies and the averaging methods to choose from; None stands for the default methods."""
 
 
 def build_idle_topology(name: str, workers: int) -> Topology:
-    """Nobody talks: the topology of a trial."""
+    """Return the topology of a trial, in which no worker communicates."""
     return Topology.cycle(name, [Round.identity(workers)])
 
 
 class Trial:
-    """One decentralized optimizer of a run that is to choose.
+    """Times the first steps of one decentralized optimizer, until a topology is chosen.
 
-    ``after`` is called after each of its steps without a choice, on all workers. ``among`` is what goes with
-    this optimizer, once that was looked for.
+    ``after`` is called on all workers after each step of the trial. ``choices`` caches the topologies and
+    averaging methods that this optimizer supports.
     """
 
     def __init__(self, optimizer: Optimizer, model: nn.Module | None, after: Callable[[Trial], None]) -> None:
         self.optimizer = optimizer
         self.handle: Gossip = gossip(optimizer)
         self.timer: StepTimer | None = None
-        self.among: Among | None = None
+        self.choices: Choices | None = None
         self.model = model
-        self._call = after
+        self._on_step = after
         self._step = 0
-        self._begun: int | None = None
-        self._least = TRIAL
-        optimizer.register_step_pre_hook(self._before)
-        optimizer.register_step_post_hook(self._after)
+        self._first_step: int | None = None
+        self._length = TRIAL
+        optimizer.register_step_pre_hook(self._before_step)
+        optimizer.register_step_post_hook(self._after_step)
 
     @property
-    def on(self) -> bool:
-        """Whether nothing is sent yet."""
+    def is_active(self) -> bool:
+        """Whether the optimizer is still in its trial, and so sends nothing."""
         return is_auto(self.handle.topology.name)
 
     @property
-    def done(self) -> int:
-        """Steps since the end of the trial; negative before it."""
-        if self._begun is None:
+    def steps_past_end(self) -> int:
+        """The number of steps since the end of the trial; negative before it."""
+        if self._first_step is None:
             return -TRIAL
-        # A trial that a checkpoint interrupted ends with the step with which it would have ended.
-        end = self._begun + TRIAL if self._least == TRIAL else max(TRIAL, self._begun + self._least)
+        # A resumed trial ends at its original step, unless that leaves too few steps to time.
+        end = (
+            self._first_step + TRIAL if self._length == TRIAL else max(TRIAL, self._first_step + self._length)
+        )
         return self.handle.step - end
 
     @property
-    def size(self) -> int:
-        """Bytes of the trained parameters."""
+    def parameter_bytes(self) -> int:
+        """The bytes of the trained parameters."""
         return count_trained_bytes(self.optimizer)
 
-    def begin(self, steps: int = TRIAL) -> None:
-        """Time so many steps from the next one on."""
-        self.end()
-        self._begun, self._least = None, steps
+    def start_timing(self, steps: int = TRIAL) -> None:
+        """Start timing, for a trial of ``steps`` steps from the next one."""
+        self.stop_timing()
+        self._first_step, self._length = None, steps
         self.timer = StepTimer(self.optimizer, self.model)
 
-    def timed(self) -> Steps:
-        """What was timed; waits for steps that a GPU has not done yet."""
-        return Steps((), (), None, (), self.size) if self.timer is None else self.timer.steps()
+    def summarize_steps(self) -> StepSummary:
+        """Return a summary of the timed steps, waiting for the GPU to finish them."""
+        return (
+            StepSummary((), (), None, (), self.parameter_bytes)
+            if self.timer is None
+            else self.timer.summarize()
+        )
 
-    def end(self) -> None:
-        """Time no more steps."""
+    def stop_timing(self) -> None:
+        """Stop timing, and remove the timer's hooks."""
         if self.timer is not None:
             self.timer.remove()
             self.timer = None
 
     @_disable_dynamo
-    def _before(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._step = self.handle.step
 
     @_disable_dynamo
-    def _after(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         step = self.handle.step
-        if not self.on or step == self._step:
-            return  # the inner one of two: step() of a class that calls super().step()
-        if self._begun is None:
-            self._begun = self._step
-        if self.timer is not None and step == self._begun + _WARM_UP:
+        if not self.is_active or step == self._step:
+            return  # the trial is over, or this is a nested super().step()
+        if self._first_step is None:
+            self._first_step = self._step
+        if self.timer is not None and step == self._first_step + _WARM_UP:
             self.timer.clear()
-        self._call(self)
+        self._on_step(self)
 
 
 def measure_trial(
@@ -126,21 +132,21 @@ def measure_trial(
     """
     gather = trial.handle.transport.gather
     params = [p for group in trial.optimizer.param_groups for p in group["params"]]
-    steps: list[Steps] = gather(trial.timed())
+    steps: list[StepSummary] = gather(trial.summarize_steps())
     timed = [s for s in steps if s.compute_seconds]
     step = max((median(s.compute_seconds) + median(s.local_seconds) for s in timed), default=0.0)
     return measure_cluster(
         steps,
-        shapes_of(params),
+        get_trained_shapes(params),
         hosts,
         params[0].device,
         gather,
-        parameter_bytes=trial.size,
-        link_seconds=_within(_PROBE_STEPS * step, _PROBE_SECONDS),
-        codec_seconds=_within(_CODEC_STEPS * step, _CODEC_SECONDS),
+        parameter_bytes=trial.parameter_bytes,
+        link_seconds=_clamp(_PROBE_STEPS * step, _PROBE_SECONDS),
+        codec_seconds=_clamp(_CODEC_STEPS * step, _CODEC_SECONDS),
         methods=methods,
         gradients=gradients,
-        max_codec_bytes=_CODED_BYTES,
+        max_codec_bytes=_MAX_CODEC_BYTES,
     )
 
 
@@ -161,5 +167,5 @@ def describe_trial(trial: Trial, measurements: Measurements) -> Measured:
     return measurements.to_measured(measurements.steps, model)
 
 
-def _within(value: float, limits: tuple[float, float]) -> float:
+def _clamp(value: float, limits: tuple[float, float]) -> float:
     return min(max(value, limits[0]), limits[1])

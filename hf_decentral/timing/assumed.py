@@ -1,4 +1,4 @@
-"""A cluster from plain figures, where none was measured or another one is planned."""
+"""Describe a cluster from nominal figures, or override some figures of a measured one."""
 
 from __future__ import annotations
 
@@ -14,67 +14,69 @@ from hf_decentral.timing.units import MODELS
 
 
 def parameters(name: str) -> int:
-    """The parameters of a model."""
+    """Return the number of parameters of a model in :data:`MODELS`."""
     key = name.strip().lower()
     return MODELS[key if key in MODELS else name]
 
 
 STEP_PASSES, COMBINE_PASSES = 7, 3
-"""Reads and writes of all parameters by a step of Adam (four read, three written), and by a weighted sum."""
+"""Memory passes over the parameters in an Adam step (four reads, three writes), and in a weighted sum."""
 
-MOST_WORKERS = 4096
+MAX_WORKERS = 4096
 
 UNCERTAINTY: Mapping[str, float] = {"compute": 0.1, "link": 0.2, "inside": 0.3}
-"""Relative errors of figures that were not measured. The rate in a data sheet is seldom reached."""
+"""Relative errors assumed for unmeasured figures. Links seldom reach their data sheet's rate."""
 
-_MEMORY_BYTES = 600e9  # a second, for the optimizer's step: an A40's
-_MOST_LOCAL = 0.2  # largest share of the optimizer in a step
-_LATENCY, _INSIDE_LATENCY = 30e-6, 5e-6  # seconds of a message between hosts and inside one
-_SAME_SIZE = 0.02  # relative difference in bytes up to which two models are taken for one
+_MEMORY_BYTES_PER_SECOND = 600e9  # memory bandwidth of an A40, which limits the optimizer step
+_MAX_OPTIMIZER_SHARE = 0.2  # of the step time
+_LATENCY, _INSIDE_LATENCY = 30e-6, 5e-6  # seconds, between hosts and inside a host
+_SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
 
 @dataclass(frozen=True)
 class Figures:
-    """What is known of a cluster and a model; None: not known."""
+    """Nominal figures of a cluster and a model; None means unknown."""
 
     parameter_bytes: float | None = None  # bytes of the parameters
     hosts: int | None = None  # number of hosts
-    workers_per_host: int | None = None  # on each of them
+    workers_per_host: int | None = None  # workers on each host
     link: str | None = None  # rate between hosts, as `bits_per_second` reads it
     intra_link: str | None = None  # rate inside a host
-    latency: float | None = None  # seconds of a message between hosts
-    step_seconds: float | None = None  # of forward, backward and the optimizer's step of one worker
-    step_cv: float | None = None  # standard deviation of forward and backward, as a share of their mean
+    latency: float | None = None  # latency between hosts, in seconds
+    step_seconds: float | None = None  # one worker's forward, backward and optimizer step
+    step_cv: float | None = None  # coefficient of variation of the forward and backward time
     slow: Mapping[int, float] | None = None  # factors on the compute time of some workers
-    dtype: str | None = None  # of the parameters, a name of `DTYPES`
+    dtype: str | None = None  # dtype of the parameters, a key of `DTYPES`
 
 
 def assumed(figures: Figures, model: str = "") -> Measured:
-    """A cluster of such figures.
+    """Build a cluster description from nominal figures, without measuring anything.
 
-    Adam reads and writes the parameters seven times, at 600 GB/s, and takes a fifth of the step at most; a
-    weighted sum with what arrived does so three times. Forward is a third of the rest, with sixteen equal
-    layers.
+    Adam is assumed to make seven passes over the parameters at 600 GB/s, in at most a fifth of the step; an
+    average with received parameters makes three. Forward takes a third of the rest, in sixteen equal layers.
 
     Args:
         figures: at least ``parameter_bytes`` and ``step_seconds``, and ``link`` for several hosts. By default
             one host with one worker, a PCIe bus inside, and a coefficient of variation of 0.05.
     """
-    hosts, size = _layout(figures, 1, 1)
+    hosts, size = _resolve_layout(figures, 1, 1)
     if figures.parameter_bytes is None:
-        raise missing_flag("--model or --params", "for the bytes that travel")
+        raise missing_flag("--model or --params", "to count the bytes that are sent")
     if figures.step_seconds is None:
-        raise missing_flag("--step-seconds", "for what an exchange can hide behind")
+        raise missing_flag("--step-seconds", "to estimate how much communication overlaps with compute")
     if hosts > 1 and figures.link is None:
-        raise missing_flag("--link", "for the bytes between hosts")
-    local = min(_MOST_LOCAL * figures.step_seconds, STEP_PASSES * figures.parameter_bytes / _MEMORY_BYTES)
+        raise missing_flag("--link", "to time the communication between hosts")
+    local = min(
+        _MAX_OPTIMIZER_SHARE * figures.step_seconds,
+        STEP_PASSES * figures.parameter_bytes / _MEMORY_BYTES_PER_SECOND,
+    )
     cv = 0.05 if figures.step_cv is None else figures.step_cv
     cluster = Cluster(
         compute=spread(figures.step_seconds - local, cv),
         slow=dict(figures.slow or {}),
         link=figures.link or "none",
         latency=_LATENCY if figures.latency is None else figures.latency,
-        hosts=_hosts(hosts, size),
+        hosts=_assign_hosts(hosts, size),
         inside=figures.intra_link or "160gbit",
         inside_latency=_INSIDE_LATENCY,
     )
@@ -85,20 +87,20 @@ def assumed(figures: Figures, model: str = "") -> Measured:
 
 
 def instead(measured: Measured, figures: Figures, flag: str = "--params") -> tuple[Measured, list[str]]:
-    """The measured cluster with some figures replaced, and notes on what that means.
+    """Return the measured cluster with the given figures replaced, and notes for the user.
 
-    Figures given by hand have the uncertainty of an assumption, and so has a network of another size.
+    A replaced figure gets the uncertainty of an assumption, as do the links if the layout changes.
 
     Args:
-        flag: the flag that gave the size of the model, for an error.
+        flag: the flag that gave the model size, for error messages.
 
     Raises:
         SettingsError: a model of another size without ``step_seconds``, or figures that are missing or
             out of range.
     """
     notes: list[str] = []
-    other = _other_times(_other_model(measured, figures, flag), figures)
-    other = _other_hosts(other, figures, notes)
+    other = _override_step_time(_override_model(measured, figures, flag), figures)
+    other = _override_layout(other, figures, notes)
     cluster, changes = other.cluster, dict[str, Any]()
     # A link that did not exist in the measurement has a latency of 0.
     if figures.link is not None:
@@ -110,126 +112,126 @@ def instead(measured: Measured, figures: Figures, flag: str = "--params") -> tup
         changes["latency"] = figures.latency
     if figures.slow is not None:
         changes["slow"] = dict(figures.slow)
-    unsure: list[str] = [name for name in ("link", "inside") if name in changes]
+    uncertain: list[str] = [name for name in ("link", "inside") if name in changes]
     if figures.step_seconds is not None:
-        unsure.append("compute")
-    return _unsure(replace(other, cluster=replace(cluster, **changes)), unsure), notes
+        uncertain.append("compute")
+    return _widen_uncertainty(replace(other, cluster=replace(cluster, **changes)), uncertain), notes
 
 
 def spread(mean: float, cv: float) -> str:
-    """The text of a lognormal law with this mean in seconds and this coefficient of variation."""
+    """Return the spec of a lognormal distribution with this mean (seconds) and coefficient of variation."""
     if cv == 0:
         return f"{mean:.9g}"
     variance = math.log1p(cv * cv)
     return Law("lognormal", (mean * math.exp(-variance / 2), math.sqrt(variance))).text
 
 
-def is_measured(measured: Measured, parameter_bytes: float) -> bool:
-    """Whether a model of that size may be the one that was measured."""
-    return abs(parameter_bytes / measured.work.parameter_bytes - 1) <= _SAME_SIZE
+def matches_model_size(measured: Measured, parameter_bytes: float) -> bool:
+    """Return whether ``parameter_bytes`` is the size of the measured model, within 2 %."""
+    return abs(parameter_bytes / measured.work.parameter_bytes - 1) <= _SIZE_TOLERANCE
 
 
-def _other_model(measured: Measured, figures: Figures, flag: str) -> Measured:
+def _override_model(measured: Measured, figures: Figures, flag: str) -> Measured:
     work, size = measured.work, figures.parameter_bytes
-    was = measured.about.get("dtype", "float32")
-    dtype = figures.dtype or was
-    if size is None or (is_measured(measured, size) and dtype == was):
+    measured_dtype = measured.about.get("dtype", "float32")
+    dtype = figures.dtype or measured_dtype
+    if size is None or (matches_model_size(measured, size) and dtype == measured_dtype):
         return measured
     ratio = size / work.parameter_bytes
     if figures.step_seconds is None:
         raise SettingsError(
             f"{flag} makes {size / 1e6:,.4g} MB of parameters, and {work.parameter_bytes / 1e6:,.4g} MB "
             "were measured",
-            "a step of another model takes another time",
+            "the measured step time does not apply to a model of another size",
             "give its --step-seconds, or calibrate with it",
         )
-    if dtype != was:  # codes are another share of the bytes then
+    if dtype != measured_dtype:  # the measured compression ratios hold only for the measured dtype
         work = replace(work, codings={}, gradient_codings={})
-    longer = replace(work.times(ratio), parameter_bytes=size)
-    return replace(measured, work=longer, model="", about={**measured.about, "dtype": dtype})
+    scaled = replace(work.scaled(ratio), parameter_bytes=size)
+    return replace(measured, work=scaled, model="", about={**measured.about, "dtype": dtype})
 
 
-def _other_times(measured: Measured, figures: Figures) -> Measured:
+def _override_step_time(measured: Measured, figures: Figures) -> Measured:
     law, work = measured.cluster.law, measured.work
     mean, step = law.mean, figures.step_seconds
     if step is not None:
-        local = min(work.local_seconds, _MOST_LOCAL * step)
+        local = min(work.local_seconds, _MAX_OPTIMIZER_SHARE * step)
         mean = step - local
         measured = replace(measured, work=replace(work, local_seconds=local))
     cv = figures.step_cv
-    text = law.times(mean / law.mean).text if cv is None else spread(mean, cv)
+    text = law.scaled(mean / law.mean).text if cv is None else spread(mean, cv)
     return replace(measured, cluster=replace(measured.cluster, compute=text))
 
 
-def _other_hosts(measured: Measured, figures: Figures, notes: list[str]) -> Measured:
+def _override_layout(measured: Measured, figures: Figures, notes: list[str]) -> Measured:
     if figures.hosts is None and figures.workers_per_host is None:
         return measured
     sizes = per_host(measured)
     if figures.workers_per_host is None:
-        check_even(sizes)
-    hosts, size = _layout(figures, len(sizes), sizes[0])
+        check_equal_hosts(sizes)
+    hosts, size = _resolve_layout(figures, len(sizes), sizes[0])
     if [size] * hosts == sizes:
         return measured
     if hosts > 1 and len(sizes) == 1 and figures.link is None:
-        raise missing_flag("--link", "for the bytes between hosts, of which one was measured")
+        raise missing_flag("--link", "to time several hosts, since only one was measured")
     if size > 1 and max(sizes) == 1 and figures.intra_link is None:
         raise missing_flag(
-            "--intra-link", "for the bytes inside a host, since one worker on each was measured"
+            "--intra-link", "to time links inside a host, since one worker per host was measured"
         )
     known = f"{len(sizes)} x {sizes[0]}" if len(set(sizes)) == 1 else ",".join(map(str, sizes))
     notes.append(
         f"{known} workers were measured (hosts x workers of each); {hosts} x {size} are extrapolated"
     )
-    other = laid_out(measured, hosts, size)
-    if gone := sorted(set(measured.cluster.slow) - set(other.cluster.slow)):
-        notes.append(f"slow workers that are no longer there: {gone}")
-    return _unsure(other, ("link", "inside"))
+    other = with_layout(measured, hosts, size)
+    if dropped := sorted(set(measured.cluster.slow) - set(other.cluster.slow)):
+        notes.append(f"slow workers that this layout does not have: {dropped}")
+    return _widen_uncertainty(other, ("link", "inside"))
 
 
-def laid_out(measured: Measured, hosts: int, size: int) -> Measured:
-    """The same links, compute times and slow workers on ``hosts`` hosts with ``size`` workers each."""
+def with_layout(measured: Measured, hosts: int, size: int) -> Measured:
+    """Return the cluster resized to ``hosts`` hosts of ``size`` workers, with the same links and speeds."""
     workers = hosts * size
     slow = {worker: factor for worker, factor in measured.cluster.slow.items() if worker < workers}
-    cluster = replace(measured.cluster, hosts=_hosts(hosts, size), slow=slow)
+    cluster = replace(measured.cluster, hosts=_assign_hosts(hosts, size), slow=slow)
     return replace(measured, workers=workers, cluster=cluster)
 
 
 def per_host(measured: Measured) -> list[int]:
-    """Workers of each host."""
+    """Return the number of workers on each host."""
     numbers = measured.hosts
     return [numbers.count(host) for host in dict.fromkeys(numbers)]
 
 
-def _unsure(measured: Measured, names: Sequence[str]) -> Measured:
+def _widen_uncertainty(measured: Measured, names: Sequence[str]) -> Measured:
     wider = {name: max(UNCERTAINTY[name], measured.uncertainty.get(name, 0.0)) for name in names}
     return replace(measured, uncertainty={**measured.uncertainty, **wider})
 
 
-def _hosts(hosts: int, size: int) -> tuple[int, ...]:
+def _assign_hosts(hosts: int, size: int) -> tuple[int, ...]:
     return tuple(host for host in range(hosts) for _ in range(size))
 
 
-def _layout(figures: Figures, hosts: int, size: int) -> tuple[int, int]:
-    """Hosts, and workers on each of them, by default the given ones."""
+def _resolve_layout(figures: Figures, hosts: int, size: int) -> tuple[int, int]:
+    """Return the number of hosts and of workers per host; ``hosts`` and ``size`` are the defaults."""
     for flag, value in (("--hosts", figures.hosts), ("--workers-per-host", figures.workers_per_host)):
         if value is not None and value < 1:
             advice = "count the machines, and the workers on each"
             raise out_of_range(flag, value, "a whole number, 1 or more", advice)
     hosts, size = figures.hosts or hosts, figures.workers_per_host or size
-    if hosts * size > MOST_WORKERS:
+    if hosts * size > MAX_WORKERS:
         raise SettingsError(
             f"{hosts * size:,} workers were asked for",
-            f"expected {MOST_WORKERS:,} at most: every worker's steps are drawn one by one",
-            "plan for fewer; from some hundred on a step changes little with their number",
+            f"expected {MAX_WORKERS:,} at most: the steps of every worker are simulated",
+            "plan for fewer; beyond a few hundred workers the step time changes little",
         )
     return hosts, size
 
 
-def check_even(sizes: Sequence[int]) -> None:
-    """Refuse hosts with different numbers of workers."""
+def check_equal_hosts(sizes: Sequence[int]) -> None:
+    """Raise a :class:`SettingsError` unless all hosts have the same number of workers."""
     if len(set(sizes)) > 1:
         raise SettingsError(
             f"the hosts have {','.join(map(str, sizes))} workers",
-            "a launch file has one number for all hosts, and so has a plan for other hosts",
-            "give --hosts and --workers-per-host, both",
+            "a launch file, and a plan for another layout, need the same number of workers on every host",
+            "give both --hosts and --workers-per-host",
         )

@@ -9,33 +9,33 @@ from typing import Any
 
 import torch
 
-from hf_decentral.timing.codec_costs import METHODS, CodecCosts, codec_costs, gradient_costs
-from hf_decentral.timing.describe import describe
-from hf_decentral.timing.measured import Measured, Probed, Shapes
-from hf_decentral.timing.probe import Progress, probe
-from hf_decentral.timing.timers import Steps
+from hf_decentral.timing.codec_costs import METHODS, CodecCosts, measure_codec_costs, measure_quantizer_costs
+from hf_decentral.timing.describe import describe_cluster
+from hf_decentral.timing.measured import Measured, ProbeResult, Shapes
+from hf_decentral.timing.probe import Progress, probe_links
+from hf_decentral.timing.timers import StepSummary
 
 
 @dataclass(frozen=True)
 class Measurements:
     """The raw step times, codec costs and link measurements of all workers."""
 
-    steps: Sequence[Steps]  # by worker
+    steps: Sequence[StepSummary]  # by worker
     costs: Sequence[CodecCosts]  # by worker
-    probed: Probed
+    probed: ProbeResult
     shapes: Shapes  # of the trained parameters
     about: dict[str, Any] = field(default_factory=dict)  # extra information for the cluster file
 
-    def to_measured(self, steps: Sequence[Steps], model: str = "") -> Measured:
+    def to_measured(self, steps: Sequence[StepSummary], model: str = "") -> Measured:
         """Return the cluster description for these step times, with codec costs scaled to their model."""
         scale = steps[0].parameter_bytes / self.steps[0].parameter_bytes
-        costs = [own.times(scale) for own in self.costs]
+        costs = [own.scaled(scale) for own in self.costs]
         shapes = self.shapes if scale == 1 else ()
-        return describe(steps, self.probed, costs, model=model, about=self.about, shapes=shapes)
+        return describe_cluster(steps, self.probed, costs, model=model, about=self.about, shapes=shapes)
 
 
 def measure_cluster(
-    steps: Sequence[Steps],
+    steps: Sequence[StepSummary],
     shapes: Shapes,
     hosts: Sequence[int],
     device: torch.device,
@@ -65,15 +65,15 @@ def measure_cluster(
     Raises:
         PeerLost: a worker did not answer.
     """
-    probed = probe(
+    probed = probe_links(
         hosts, largest_bytes=parameter_bytes, seconds=link_seconds, device=device, progress=progress
     )
     barrier, dtype = partial(gather, None), steps[0].dtype
     timed_bytes = min(parameter_bytes, max_codec_bytes or parameter_bytes)
-    costs = codec_costs(timed_bytes, device, methods, codec_seconds, barrier, dtype)
-    costs = costs.times(parameter_bytes / timed_bytes)
+    costs = measure_codec_costs(timed_bytes, device, methods, codec_seconds, barrier, dtype)
+    costs = costs.scaled(parameter_bytes / timed_bytes)
     if gradients:
-        quantizers = gradient_costs(shapes, len(hosts), device, codec_seconds, barrier, dtype)
+        quantizers = measure_quantizer_costs(shapes, len(hosts), device, codec_seconds, barrier, dtype)
         costs = replace(costs, gradient_codings=quantizers)
     progress("codecs")
     return Measurements(steps, gather(costs), probed, shapes)

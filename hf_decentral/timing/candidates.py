@@ -1,4 +1,4 @@
-"""Which configurations are worth comparing on a cluster, and what their codecs cost."""
+"""List the configurations that the planner compares, and estimate what their compression costs."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from hf_decentral.engine.bucket import Buckets
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.timing.assumed import STEP_PASSES
-from hf_decentral.timing.codec_costs import bytes_per_number, transformer_shapes
-from hf_decentral.timing.measured import Coding, Measured
+from hf_decentral.timing.codec_costs import count_bytes_per_element, guess_transformer_shapes
+from hf_decentral.timing.measured import CompressionCost, Measured
 from hf_decentral.timing.units import DTYPES
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
-from hf_decentral.topology.spectrum import count_mean_sent
 from hf_decentral.topology.static import complete
+from hf_decentral.topology.traffic import count_mean_sent
 from hf_decentral.transport import Memory, Pending, Send
 
 TOPOLOGIES = (
@@ -38,88 +38,89 @@ TOPOLOGIES = (
     "every(4, aer)",
     "every(4, hierarchical)",
 )
-"""Of two with the same rounds the first is taken."""
+"""The topologies compared by default. Of two with identical rounds, only the first is kept."""
 
 AVERAGINGS = tuple(name for name in FORMATS if name not in GRADIENT_ONLY)
 """The formats that both gossip and All-Reduce can send."""
 
-MOST_REMEMBERED = 4
-"""Rounds of a period for which a method such as CHOCO, which keeps two copies of the parameters for each, is
-worth its memory."""
+MAX_STATEFUL_ROUNDS = 4
+"""The most distinct rounds for which a method like CHOCO is considered: it keeps two copies of the
+parameters per round."""
 
-_SIDE = 512  # of the matrix that is exchanged, so large that incomplete blocks do not count
-_SIZE = 0.02  # standard deviation of the numbers, as of weights when training begins
-_ANY_SIZE = 4.0  # MB of a bucket, which decides nothing here
+_MATRIX_SIDE = 512  # large enough that incomplete blocks do not affect the byte count
+_WEIGHT_STD = 0.02  # typical for freshly initialized weights
+_BUCKET_MB = 4.0  # `make_plan` needs one, but it does not affect the result
 
 ENCODE_PASSES, DECODE_PASSES = 6, 3
-"""Reads and writes of all parameters to encode with error feedback, and to add a decoded message."""
+"""Memory passes over the parameters to encode with error feedback, and to add a decoded message."""
 
-_LOW_BIT_ENCODING = (
-    2.5  # the time of LowBitQuantizer over that of int4, on a CPU; decoding takes about as long
-)
+# Encoding time of LowBitQuantizer relative to int4, on a CPU. Their decoding times are about equal.
+_LOW_BIT_ENCODE_RATIO = 2.5
 
 
 @dataclass(frozen=True)
 class Payload:
-    """One exchange of a method between two workers.
+    """The size and effect of one exchange between two workers, under some averaging method.
 
     Attributes:
         share: bytes that a worker sent, as a share of the parameters' bytes.
-        coded: whether these were codes, which no collective can sum.
-        left: the consensus distance after the exchange, as a share of that before.
+        encoded: whether the payload is encoded, so that a collective cannot sum it.
+        remaining: the consensus distance after the exchange, as a share of that before.
     """
 
     share: float
-    coded: bool
-    left: float
+    encoded: bool
+    remaining: float
 
 
-class _Seeing(Memory):
-    """Notes whether codes travel."""
+class _RecordingTransport(Memory):
+    """An in-memory transport that records whether any message was encoded."""
 
-    coded = False
+    saw_codec = False
 
     def start(self, request: Send, step: int, bucket: int) -> Pending:
-        """See :meth:`Memory.start`."""
-        self.coded = self.coded or request.codec is not None
+        """Start the exchange, and record whether it uses a codec."""
+        self.saw_codec = self.saw_codec or request.codec is not None
         return super().start(request, step, bucket)
 
 
 @lru_cache(maxsize=64)
-def payload(name: str, dtype: torch.dtype = torch.float32) -> Payload:
-    """What a method sends of normally distributed numbers, counted as in the simulator.
+def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> Payload:
+    """Run one exchange of an averaging method on Gaussian weights, and return its size and effect.
 
     Raises:
         SettingsError: no method has that name.
     """
     method = methods.build(name)
-    topology, wire, state = complete(2), _Seeing(2), State()
+    topology, transport, state = complete(2), _RecordingTransport(2), State()
     state.local = Local(workers=(0, 1), loss=torch.ones(2))
-    x = torch.zeros(2, _SIDE, _SIDE, dtype=dtype)
+    x = torch.zeros(2, _MATRIX_SIDE, _MATRIX_SIDE, dtype=dtype)
     bucket = Buckets([x], 2, inf)[0]
     if method.prepare is not None:
         method.prepare(bucket.x, topology.rounds(), bucket.layout, state)
-    x.copy_(_SIZE * torch.randn(x.shape, generator=torch.Generator().manual_seed(0)))
+    x.copy_(_WEIGHT_STD * torch.randn(x.shape, generator=torch.Generator().manual_seed(0)))
     before = float((x[0] - x[1]).double().norm())
     bucket.fill()
-    bucket.begin(method(bucket.x, topology(0), state), wire, 0, 0, method.background)
+    bucket.begin(method(bucket.x, topology(0), state), transport, 0, 0, method.background)
     bucket.combine(state)
     after = float((x[0] - x[1]).double().norm())
-    return Payload(wire.sent_bytes / (x[0].numel() * x.element_size()), wire.coded, after / before)
+    return Payload(
+        transport.sent_bytes / (x[0].numel() * x.element_size()), transport.saw_codec, after / before
+    )
 
 
 def dtype_of(measured: Measured) -> torch.dtype:
-    """In which the parameters are sent; see :attr:`Measured.about`."""
+    """Return the dtype in which the parameters are sent; float32 if the cluster file names none."""
     name = str(measured.about.get("dtype", "")).removeprefix("torch.")
     dtype: torch.dtype = getattr(torch, name if name in DTYPES else "float32")
     return dtype
 
 
-def coding(measured: Measured, name: str) -> Coding | None:
-    """What a method costs on this cluster; None: it sends parameters that collectives can sum.
+def estimate_averaging_cost(measured: Measured, name: str) -> CompressionCost | None:
+    """Return an averaging method's compression cost, or None if it sends raw parameters.
 
-    If it was not measured, its bytes are counted (:func:`payload`), and its seconds estimated from those of
-    the optimizer's step by the passes over all parameters, since both are limited by memory.
+    Without a measurement, the bytes are counted by :func:`measure_payload`. The seconds are scaled
+    from the optimizer step by the number of memory passes, since both are limited by memory bandwidth.
 
     Raises:
         SettingsError: no method has that name.
@@ -127,39 +128,42 @@ def coding(measured: Measured, name: str) -> Coding | None:
     known = measured.work.codings.get(name)
     if known is not None:
         return known
-    counted = payload(name, dtype_of(measured))
-    if not counted.coded and counted.share >= 1:
+    counted = measure_payload(name, dtype_of(measured))
+    if not counted.encoded and counted.share >= 1:
         return None
     one_pass = measured.work.local_seconds / STEP_PASSES
-    return Coding(counted.share, ENCODE_PASSES * one_pass, DECODE_PASSES * one_pass)
+    return CompressionCost(counted.share, ENCODE_PASSES * one_pass, DECODE_PASSES * one_pass)
 
 
-def gradient_coding(measured: Measured, code: str) -> Coding:
+def estimate_quantizer_cost(measured: Measured, fmt: str) -> CompressionCost:
     """Return the bytes of a quantized All-Reduce, and the seconds to encode and decode all gradients once.
 
     Bytes are always counted, since tiles depend on the number of workers. Seconds that were not measured are
-    estimated from those of gossip's codec, or else as in :func:`coding`.
+    estimated from those of gossip's codec, or else as in :func:`estimate_averaging_cost`.
     """
     work, width = measured.work, dtype_of(measured).itemsize
-    shapes = work.shapes or transformer_shapes(work.parameter_bytes / width)
-    share = bytes_per_number(shapes, code, measured.workers, measured.about.get("backend") == "gloo") / width
-    if known := work.gradient_codings.get(code) or work.codings.get(code):
+    shapes = work.shapes or guess_transformer_shapes(work.parameter_bytes / width)
+    share = (
+        count_bytes_per_element(shapes, fmt, measured.workers, measured.about.get("backend") == "gloo")
+        / width
+    )
+    if known := work.gradient_codings.get(fmt) or work.codings.get(fmt):
         return replace(known, payload=share)
-    if known := work.codings.get(for_gossip(code)):
-        return Coding(share, _LOW_BIT_ENCODING * known.before_seconds, known.after_seconds)
-    return Coding(share, *FORMATS[code].passes).times(work.local_seconds / STEP_PASSES)
+    if known := work.codings.get(for_gossip(fmt)):
+        return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)
+    return CompressionCost(share, *FORMATS[fmt].passes).scaled(work.local_seconds / STEP_PASSES)
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """One way to keep workers together.
+    """One configuration to compare: All-Reduce or a gossip topology, with an averaging method.
 
     Attributes:
         topology: its name, or ``"allreduce"``.
-        averaging: the method, or how an All-Reduce sends gradients; ``"plain"``: as they are.
-        rounds: the topology; None: an All-Reduce of gradients.
-        order: where the average stands relative to the local step, as ``decentralize()`` takes it.
-        late_by: steps that an exchange travels beyond what its order needs.
+        averaging: the averaging method, or All-Reduce's gradient format; ``"plain"`` is uncompressed.
+        rounds: the topology object; None for All-Reduce.
+        order: the order of averaging and the local step, as ``decentralize()`` takes it.
+        late_by: extra steps that an exchange stays in flight, beyond what its order needs.
     """
 
     topology: str
@@ -169,26 +173,26 @@ class Candidate:
     late_by: int = 0
 
 
-def candidates(
+def list_candidates(
     measured: Measured,
     names: Sequence[str] | None = None,
     averagings: Sequence[str] | None = None,
     order: str = "awc",
     delay: int | None = None,
 ) -> tuple[list[Candidate], dict[str, str]]:
-    """All-Reduce first, and the topologies with the averaging methods.
+    """List the configurations to compare: All-Reduce first, then each topology with each averaging.
 
     Args:
         measured: the cluster.
         names: topologies, as :func:`hf_decentral.topology.build` reads them; None: those of
-            :data:`TOPOLOGIES` that serve these workers, each once.
-        averagings: methods; None: those of :data:`AVERAGINGS` and of the measured codings that send less than
-            plain parameters, and for All-Reduce also int2 and int1.
-        order: where the average stands relative to the local step.
-        delay: local steps that an exchange travels; None: as the order says.
+            :data:`TOPOLOGIES` that fit these workers, without duplicates.
+        averagings: averaging methods; None: those of :data:`AVERAGINGS` and the measured ones that save
+            bytes, and for All-Reduce also its gradient-only formats.
+        order: the order of averaging and the local step.
+        delay: local steps that an exchange stays in flight; None: the order's default.
 
     Returns:
-        The candidates, and those that were asked for and cannot run, with the reason.
+        The candidates, and the reason for each requested one that cannot run.
 
     Raises:
         SettingsError: a name that does not exist.
@@ -201,44 +205,50 @@ def candidates(
     chosen, left_out = [Candidate(ALLREDUCE, PLAIN)], dict[str, str]()
     if measured.workers == 1:
         return chosen, left_out
-    chosen += [Candidate(ALLREDUCE, name) for name in _compressions(measured) if name in asked]
-    left_out |= _unused_low_bits(measured, names or (), averagings or ())
-    for name, topology in _topologies(measured, names, left_out):
+    chosen += [Candidate(ALLREDUCE, name) for name in _list_gradient_formats(measured) if name in asked]
+    left_out |= _explain_unusable_formats(measured, names or (), averagings or ())
+    for name, topology in _build_topologies(measured, names, left_out):
         for averaging in tried:
-            if averaging != PLAIN and averagings is None and not pays(topology, measured, averaging):
+            if (
+                averaging != PLAIN
+                and averagings is None
+                and not is_worth_compressing(topology, measured, averaging)
+            ):
                 continue
             try:
                 plan = make_plan(
-                    topology, order, averaging, measured.workers, measured.hosts, _ANY_SIZE, delay
+                    topology, order, averaging, measured.workers, measured.hosts, _BUCKET_MB, delay
                 )
             except (SettingsError, TopologyError) as error:
                 if names is not None or averagings is not None:
-                    left_out[f"{name} + {averaging}"] = _reason(error)
+                    left_out[f"{name} + {averaging}"] = _summarize_error(error)
                 continue
             chosen.append(Candidate(topology.name, averaging, topology, plan.order.value, plan.late_by))
     return chosen, left_out
 
 
-def _compressions(measured: Measured) -> list[str]:
+def _list_gradient_formats(measured: Measured) -> list[str]:
     """Return how All-Reduce can compress gradients; on a single host they are not quantized."""
     unquantized = (name for name in FORMATS if name not in QUANTIZED)
-    hooks = [name for name in unquantized if payload(name, dtype_of(measured)).share < 1]
+    hooks = [name for name in unquantized if measure_payload(name, dtype_of(measured)).share < 1]
     return [*hooks, *QUANTIZED] if len(set(measured.hosts)) > 1 else hooks
 
 
-def _unused_low_bits(measured: Measured, names: Sequence[str], averagings: Sequence[str]) -> dict[str, str]:
-    """Return the requested combinations with int2 or int1 that get no row, with the reason."""
+def _explain_unusable_formats(
+    measured: Measured, names: Sequence[str], averagings: Sequence[str]
+) -> dict[str, str]:
+    """Return why each requested combination with a gradient-only format cannot run."""
     reasons = {name: "only All-Reduce has this averaging" for name in names if name != ALLREDUCE}
     if len(set(measured.hosts)) == 1:
         reasons[ALLREDUCE] = "gradients are quantized only between hosts"
-    codes = [code for code in averagings if code in GRADIENT_ONLY]
-    return {f"{name} + {code}": reason for name, reason in reasons.items() for code in codes}
+    formats = [fmt for fmt in averagings if fmt in GRADIENT_ONLY]
+    return {f"{name} + {fmt}": reason for name, reason in reasons.items() for fmt in formats}
 
 
-def _topologies(
+def _build_topologies(
     measured: Measured, names: Sequence[str] | None, left_out: dict[str, str]
 ) -> Iterator[tuple[str, Topology]]:
-    """The topologies that serve these workers, by name."""
+    """Yield the name and object of each topology that fits; add requested misfits to ``left_out``."""
     seen: set[Hashable] = set()
     for name in dict.fromkeys(TOPOLOGIES if names is None else names):
         if name == ALLREDUCE:
@@ -247,17 +257,17 @@ def _topologies(
             topology = topologies.build(name, measured.workers, measured.hosts)
         except TopologyError as error:
             if names is not None:
-                left_out[name] = _reason(error)
+                left_out[name] = _summarize_error(error)
             continue
-        if names is None and _rarer_than_priced(topology):
+        if names is None and _exchanges_too_rarely(topology):
             continue
-        key = same(topology) if names is None else topology.name
+        key = get_equivalence_key(topology) if names is None else topology.name
         if key not in seen:
             seen.add(key)
             yield name, topology
 
 
-def _rarer_than_priced(topology: Topology) -> bool:
+def _exchanges_too_rarely(topology: Topology) -> bool:
     """Return whether workers exchange less often than in every fourth step, for which no loss was measured.
 
     ``every(4, aer)`` does with one worker per host, where every second round of ``aer`` is idle.
@@ -266,28 +276,28 @@ def _rarer_than_priced(topology: Topology) -> bool:
     return 4 * sum(not round.idle for round in rounds) < len(rounds)
 
 
-def _reason(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     return " ".join(part.strip() for part in str(error).split("\n")[:2])
 
 
-def same(topology: Topology) -> Hashable:
-    """A key that is equal for topologies whose rounds are the same and travel alike."""
+def get_equivalence_key(topology: Topology) -> Hashable:
+    """Return a key that is equal for topologies with the same rounds and the same sharding."""
     if topology.period is None:
         return topology.name
     rounds = [round.rows if round.groups is None else round.groups for round in topology.rounds()]
     return (*rounds, bool(find_sharded_rounds(topology)))
 
 
-def pays(topology: Topology, measured: Measured, averaging: str) -> bool:
-    """Whether a method sends fewer bytes than plain parameters, without too much memory."""
+def is_worth_compressing(topology: Topology, measured: Measured, averaging: str) -> bool:
+    """Return whether an averaging method saves bytes on this topology without too much extra memory."""
     if topology.period is None:
         return False
-    talking = list({id(round): round for round in topology.rounds() if not round.idle}.values())
-    if methods.build(averaging).repeats and len(talking) > MOST_REMEMBERED:
+    active = list({id(round): round for round in topology.rounds() if not round.idle}.values())
+    if methods.build(averaging).repeats and len(active) > MAX_STATEFUL_ROUNDS:
         return False
-    if averaging not in measured.work.codings and not payload(averaging, dtype_of(measured)).coded:
+    if averaging not in measured.work.codings and not measure_payload(averaging, dtype_of(measured)).encoded:
         return False
-    coded = coding(measured, averaging)
-    if coded is None:
+    cost = estimate_averaging_cost(measured, averaging)
+    if cost is None:
         return False
-    return coded.payload * count_mean_sent(topology, talking, coded=True) < count_mean_sent(topology, talking)
+    return cost.payload * count_mean_sent(topology, active, coded=True) < count_mean_sent(topology, active)

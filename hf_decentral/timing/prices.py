@@ -1,6 +1,7 @@
-"""What a way to keep workers together costs in steps: how many it needs for the loss that All-Reduce reaches.
+"""Step ratios: how many steps a method needs to reach All-Reduce's loss, relative to All-Reduce.
 
-A step that is 1.2 times as fast gains nothing where 1.3 times as many are needed.
+A step that is 1.2 times as fast gains nothing if 1.3 times as many are needed. Users set their own ratios
+with ``--prices``.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from hf_decentral.files import read_config
 
 GOSSIP = "gossip"
 CONDITIONS = "2,000 steps of a 1 M GPT-2"
-"""Where :data:`PRICES` were measured; other models and lengths have other prices."""
+"""The runs behind :data:`PRICES`; other models and run lengths have other ratios."""
 
 
 PRICES: Mapping[str, StepRatio] = {
@@ -31,66 +32,66 @@ PRICES: Mapping[str, StepRatio] = {
     ),
     "every": StepRatio(1.4, "1.35 to 1.5", "`every(4, …)` another 1.3 % above, 500 steps, 3 seeds"),
 }
-"""By the kind of method, from runs of a GPT-2 with 1.06 M parameters on 4 workers, 2,000 steps of 512 tokens.
-Half the steps cost All-Reduce 9 % of loss there, so ``p`` percent are ``2^(p / 9)`` times as many steps."""
+"""The default ratios, from a GPT-2 with 1.06 M parameters on 4 workers, over 2,000 steps of 512 tokens.
+Halving the steps raised All-Reduce's loss by 9 %, so ``p`` % more loss counts as a ratio of ``2^(p / 9)``."""
 
 
-def steps_to_same_loss(topology: str, averaging: str, prices: Mapping[str, float] | None = None) -> float:
-    """Optimizer steps until All-Reduce's loss, relative to All-Reduce.
+def get_step_ratio(topology: str, averaging: str, prices: Mapping[str, float] | None = None) -> float:
+    """Return the steps that a configuration needs to reach All-Reduce's loss, relative to All-Reduce.
 
     Args:
         topology: its name, or ``"allreduce"``.
-        averaging: the method.
-        prices: the user's own, as :func:`checked` returns them; they go before :data:`PRICES`. In both the
-            most specific name counts: ``"aer+int4"``, ``"aer"``, ``"gossip+int4"``, ``"gossip"``.
+        averaging: the averaging method.
+        prices: the user's validated ratios, which override :data:`PRICES`. In both, the most specific
+            name wins: ``"aer+int4"``, ``"aer"``, ``"gossip+int4"``, ``"gossip"``.
     """
     if (topology, averaging) == (ALLREDUCE, PLAIN):
         return 1.0
     kinds = topology, topology.partition("(")[0], ALLREDUCE if topology == ALLREDUCE else GOSSIP
-    names = [_joined(name) for kind in kinds for name in (f"{kind}+{averaging}", kind)]
-    usual = {name: price.steps for name, price in PRICES.items()}
-    return next(table[name] for table in (prices or {}, usual) for name in names if name in table)
+    names = [_strip_whitespace(name) for kind in kinds for name in (f"{kind}+{averaging}", kind)]
+    defaults = {name: ratio.steps for name, ratio in PRICES.items()}
+    return next(table[name] for table in (prices or {}, defaults) for name in names if name in table)
 
 
-def checked(prices: Mapping[str, Any]) -> dict[str, float]:
-    """The user's own prices.
+def validate_step_ratios(prices: Mapping[str, Any]) -> dict[str, float]:
+    """Check the user's step ratios, and return them with the whitespace removed from their names.
 
     Raises:
-        SettingsError: a name of no topology or averaging method, or a number that is no factor.
+        SettingsError: an unknown topology or averaging method, or a ratio that is not a positive number.
     """
     for name, steps in prices.items():
         kind, plus, averaging = str(name).partition("+")
         if "(" in kind:
-            with suppress(TopologyError):  # numbers of workers are not known here
+            with suppress(TopologyError):  # only the syntax can be checked: the number of workers is unknown
                 topologies.build(kind, 1)
         elif kind not in (known := [*PRICES, *topologies.names()]):
-            raise unknown_name("price", name, known)
+            raise unknown_name("step ratio", name, known)
         if plus and not (kind == ALLREDUCE and averaging in GRADIENT_ONLY):
-            check_for_gossip(averaging, f"in the price of {name}")
+            check_for_gossip(averaging, f"in the step ratio of {name}")
             methods.build(averaging)
         if isinstance(steps, bool) or not isinstance(steps, int | float) or not 0 < steps < math.inf:
-            advice = "1.3 stands for 30 % more steps to the loss that All-Reduce reaches"
-            raise out_of_range(f"the price of {name}", steps, "a factor above 0", advice)
-    return {_joined(name): float(steps) for name, steps in prices.items()}
+            advice = "1.3 means 30 % more steps to reach All-Reduce's loss"
+            raise out_of_range(f"the step ratio of {name}", steps, "a factor above 0", advice)
+    return {_strip_whitespace(name): float(steps) for name, steps in prices.items()}
 
 
 def read(path: Path) -> dict[str, float]:
-    """The user's own prices, out of a file in YAML or JSON.
+    """Read and validate the user's step ratios from a YAML or JSON file.
 
     Raises:
-        SettingsError: it cannot be read, or holds something else.
+        SettingsError: the file is unreadable or invalid.
     """
     try:
         prices = read_config(path)
     except ValueError as error:
         raise SettingsError(
-            f"{str(path)!r} cannot be read as prices ({error})",
+            f"{str(path)!r} cannot be read as step ratios ({error})",
             "expected YAML or JSON with a factor for each name",
             'write for example {"gossip": 1.1, "allreduce+int4": 1.0}',
         ) from error
-    return checked(prices)
+    return validate_step_ratios(prices)
 
 
-def _joined(name: str) -> str:
-    """A name without the spaces that may stand in it."""
+def _strip_whitespace(name: str) -> str:
+    """Return a name with all whitespace removed."""
     return "".join(name.split())

@@ -1,4 +1,4 @@
-"""Measures the links of a run, with the library and the network that training will use."""
+"""Measure the links of a run, over the backend and network that training will use."""
 
 from __future__ import annotations
 
@@ -20,21 +20,28 @@ from torch import Tensor
 from hf_decentral.errors import out_of_range
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.links import Links
-from hf_decentral.timing.measured import Line, Probed, Row, collective, line, row
+from hf_decentral.timing.measured import (
+    LinkEstimate,
+    MessageTiming,
+    ProbeResult,
+    estimate_collective_factor,
+    estimate_link,
+    summarize_repeats,
+)
 from hf_decentral.topology.base import group_by_host
 from hf_decentral.transport.lost import Notes, describe_cause, is_connection_error
 from hf_decentral.transport.processes import get_backend, get_comm_device
 from hf_decentral.transport.stopwatch import read_clock
 
-LARGE_BYTES, MOST_BYTES = 4 * 2**20, 64 * 2**20
-"""Limits of the largest message, whatever the size of the model."""
+LARGE_BYTES, MAX_MESSAGE_BYTES = 4 * 2**20, 64 * 2**20
+"""The lower and upper bounds on the largest message, whatever the size of the model."""
 
-LEAST_BYTES = 2**20
+MIN_RATE_BYTES = 2**20
 """Smaller messages show no rate: networks let the first tens of kilobytes pass in a burst."""
 
-FEWEST_REPEATS, MOST_REPEATS = 3, 25
-_FEW = 5  # repeats of the largest messages that should fit into the time, and of a single size
-_HALF_DUPLEX = 1.7  # least ratio of the times of both directions and of one where they take turns
+MIN_REPEATS, MAX_REPEATS = 3, 25
+_TARGET_REPEATS = 5  # of the largest size within the time budget, and of a single-size measurement
+_HALF_DUPLEX_RATIO = 1.7  # half duplex if both directions take at least this much longer than one
 _SMALLEST_BYTES, _SIZES = 1024, 9
 _DEADLINE = timedelta(seconds=120)  # of one message
 _CPU = torch.device("cpu")
@@ -43,85 +50,88 @@ Times = NDArray[np.float64]
 """Seconds of each worker in each repeat, ``[W, R]``; 0: it took no part."""
 
 Progress = Callable[[str], object]
-"""Called after each measurement with what is measured."""
+"""Called after each measurement with a description of it."""
 
-Act = Callable[[int], bool]
-"""Sends so many bytes, and says whether its time counts."""
+Transfer = Callable[[int], bool]
+"""Transfers the given number of bytes, and returns whether this worker's time is meaningful."""
 
 
-class Part(NamedTuple):
-    """The peers of one worker in an exchange."""
+class Peers(NamedTuple):
+    """The workers that one worker sends to and receives from in an exchange."""
 
     to: tuple[int, ...]
-    hears: tuple[int, ...]
+    sources: tuple[int, ...]
 
 
-Pattern = dict[int, Part]
-"""The workers that take part, and how."""
+Pattern = dict[int, Peers]
+"""The peers of each worker that takes part in an exchange."""
 
 
-def exchanges(members: Sequence[int]) -> list[Pattern]:
-    """Exchanges in pairs, in which each member meets two others, so that a slow one shows."""
+def make_pairwise_patterns(members: Sequence[int]) -> list[Pattern]:
+    """Return pairwise exchanges in which each member meets two others, so that a slow member stands out."""
     count = len(members)
     turns = 0 if count < 2 else 1 if count == 2 else 2 + count % 2
     rotated = [[*members[k:], *members[:k]] for k in range(turns)]
     return [
-        _merged(({a: Part((b,), (b,)), b: Part((a,), (a,))}) for a, b in _pairs(turn)) for turn in rotated
+        _merge_patterns(({a: Peers((b,), (b,)), b: Peers((a,), (a,))}) for a, b in _pair_up(turn))
+        for turn in rotated
     ]
 
 
-def one_way(members: Sequence[int]) -> Pattern:
-    """The first pairs of :func:`exchanges`, of which only the first worker sends."""
-    return _merged({a: Part((b,), ()), b: Part((), (a,))} for a, b in _pairs(members))
+def make_one_way_pattern(members: Sequence[int]) -> Pattern:
+    """Return a pattern in which the first worker of each pair sends and the second only receives."""
+    return _merge_patterns({a: Peers((b,), ()), b: Peers((), (a,))} for a, b in _pair_up(members))
 
 
-def first_workers(hosts: Sequence[int]) -> list[int]:
-    """One worker of each host."""
+def get_first_workers(hosts: Sequence[int]) -> list[int]:
+    """Return the first worker of each host."""
     return [group[0] for group in group_by_host(len(hosts), hosts)]
 
 
-def inside(hosts: Sequence[int]) -> list[Pattern]:
-    """Exchanges between neighbours inside all hosts at once."""
-    turns = zip_longest(*(exchanges(group) for group in group_by_host(len(hosts), hosts)), fillvalue={})
-    return [_merged(patterns) for patterns in turns]
+def make_intra_host_patterns(hosts: Sequence[int]) -> list[Pattern]:
+    """Return pairwise exchanges that run inside all hosts at once."""
+    turns = zip_longest(
+        *(make_pairwise_patterns(group) for group in group_by_host(len(hosts), hosts)), fillvalue={}
+    )
+    return [_merge_patterns(patterns) for patterns in turns]
 
 
-def crossing(hosts: Sequence[int]) -> Pattern:
-    """All workers exchange with one of another host at once."""
+def make_cross_host_pattern(hosts: Sequence[int]) -> Pattern:
+    """Return a pattern in which every worker exchanges with a worker of another host."""
     groups = group_by_host(len(hosts), hosts)
     ranks = [[group[k] for group in groups if k < len(group)] for k in range(max(map(len, groups)))]
-    return _merged(exchanges(members)[0] for members in ranks if len(members) > 1)
+    return _merge_patterns(make_pairwise_patterns(members)[0] for members in ranks if len(members) > 1)
 
 
-def fanout(hosts: Sequence[int]) -> Pattern:
-    """Workers that each exchange with two others at once; empty where there are too few for that.
+def make_fanout_pattern(hosts: Sequence[int]) -> Pattern:
+    """Return a pattern in which workers exchange with two peers at once; empty if there are too few.
 
-    Of three hosts and more it is the first worker of each, otherwise all workers inside their hosts.
+    With three or more hosts it uses the first worker of each; otherwise the workers inside each host.
     """
     groups = group_by_host(len(hosts), hosts)
     pattern: Pattern = {}
-    for ring in [first_workers(hosts)] if len(groups) > 2 else groups:
+    for ring in [get_first_workers(hosts)] if len(groups) > 2 else groups:
         for k, worker in enumerate(ring if len(ring) > 2 else ()):
             both = ring[k - 1], ring[(k + 1) % len(ring)]
-            pattern[worker] = Part(both, both)
+            pattern[worker] = Peers(both, both)
     return pattern
 
 
-def _pairs(members: Sequence[int]) -> Iterable[tuple[int, int]]:
+def _pair_up(members: Sequence[int]) -> Iterable[tuple[int, int]]:
     return zip(members[::2], members[1::2], strict=False)
 
 
-def _merged(patterns: Iterable[Pattern]) -> Pattern:
-    """Patterns of different workers as one."""
+def _merge_patterns(patterns: Iterable[Pattern]) -> Pattern:
+    """Merge patterns over disjoint workers into one."""
     return {worker: part for pattern in patterns for worker, part in pattern.items()}
 
 
-class Wire:
-    """The default group of torch.distributed, with memory for messages. All methods are collective.
+class TransferTimer:
+    """Times transfers on the default process group, with preallocated buffers. All methods are collective.
 
     Attributes:
         backend: the library that carries the messages.
-        elapsed: seconds from its making to the end of the last :meth:`times`; the same on every worker.
+        elapsed: seconds from construction to the end of the last measurement; equal on all workers.
     """
 
     def __init__(self, largest_bytes: int, device: torch.device) -> None:
@@ -133,19 +143,19 @@ class Wire:
         self._began = time.perf_counter()
         self.elapsed = 0.0
 
-    def times(self, act: Callable[[], bool], repeats: int, together: bool = False) -> Times:
-        """Time something on all workers.
+    def time_transfer(self, action: Callable[[], bool], repeats: int, together: bool = False) -> Times:
+        """Run ``action`` repeatedly on all workers, and return every worker's seconds, ``[W, R]``.
 
         Args:
-            act: does it, and says whether its time counts.
-            together: whether all workers begin each repeat at once.
+            action: does the transfer, and returns whether this worker's time is meaningful.
+            together: whether to wait at a barrier before each repeat.
         """
         own = torch.zeros(repeats + 1, dtype=torch.float64)
         for k in range(repeats):
             if together:
-                self.together()
+                self.barrier()
             began = read_clock(self.device)
-            counts = act()
+            counts = action()
             own[k] = read_clock(self.device) - began if counts else 0.0
         own[repeats] = time.perf_counter() - self._began
         own = own.to(self.device)
@@ -156,181 +166,196 @@ class Wire:
         return times[:, :-1]
 
     def exchange(self, pattern: Pattern, size: int) -> bool:
-        """One exchange; every receive is posted before the sends, or the directions would take turns.
+        """Exchange ``size`` bytes with the peers. Receives are posted first, so both directions overlap.
 
         Returns:
-            Whether this worker heard anything: a sender does not know when its message arrived.
+            Whether this worker received anything: a sender cannot tell when its message arrived.
         """
         part = pattern.get(self.me)
         if part is None:
             return False
-        while len(self._inbox) < len(part.hears):
+        while len(self._inbox) < len(part.sources):
             self._inbox.append(torch.empty_like(self._outbox))
         calls: list[tuple[Callable[..., dist.Work | None], Tensor, int]] = [
-            (dist.irecv, box[:size], peer) for box, peer in zip(self._inbox, part.hears, strict=False)
+            (dist.irecv, box[:size], peer) for box, peer in zip(self._inbox, part.sources, strict=False)
         ]
         calls += [(dist.isend, self._outbox[:size], peer) for peer in part.to]
-        if self.device.type != "cpu":  # or a receive and a send could wait for each other
+        if self.device.type != "cpu":  # unbatched, a receive and a send could deadlock
             for work in dist.batch_isend_irecv([dist.P2POp(*call) for call in calls]):
                 work.wait()
         else:
             begun = [call(box, peer) for call, box, peer in calls]
             for work in filter(None, begun):
                 work.wait(_DEADLINE)
-        return bool(part.hears)
+        return bool(part.sources)
 
     def all_reduce(self, size: int) -> bool:
-        """The sum of so many bytes of float32 over all workers."""
+        """All-reduce ``size`` bytes of float32 over all workers."""
         dist.all_reduce(self._outbox[: size - size % 4].view(torch.float32))
         return True
 
-    def together(self) -> None:
-        """Wait for all."""
+    def barrier(self) -> None:
+        """Wait for all workers and for the device."""
         dist.all_reduce(torch.zeros(1, device=self.device))
         read_clock(self.device)
 
 
-def probe(
+def probe_links(
     hosts: Sequence[int],
     *,
     largest_bytes: int,
     seconds: float,
     device: torch.device = _CPU,
     progress: Progress = lambda what: None,
-) -> Probed:
-    """Measure the links between and inside hosts, all at once and both ways, and an all-reduce. Collective.
+) -> ProbeResult:
+    """Measure the links between and inside hosts under full two-way load, and an all-reduce. Collective.
 
     Nothing else may use the links meanwhile.
 
     Args:
         hosts: the host of each worker, ``[W]``.
-        largest_bytes: of a message in training; taken between 4 and 64 MiB.
-        seconds: how long it may take once all are connected; the same on all workers. Links on which a few
-            messages of 1 MiB take longer get more time.
+        largest_bytes: the largest message in training; clamped to 4 to 64 MiB.
+        seconds: the time budget once all are connected; the same on all workers. It is exceeded on links
+            where a few messages of 1 MiB take longer.
 
     Raises:
-        SettingsError: hosts for another number of workers.
+        SettingsError: ``hosts`` does not have one entry per worker.
         PeerLost: a worker did not answer.
     """
     if len(hosts) == 1:
-        return Probed(tuple(hosts))
+        return ProbeResult(tuple(hosts))
     if len(hosts) != dist.get_world_size():
-        expected = f"{dist.get_world_size()} numbers, one a worker"
+        expected = f"{dist.get_world_size()} entries, one per worker"
         raise out_of_range("hosts", list(hosts), expected, "give the host of each worker")
-    largest = min(max(largest_bytes, LARGE_BYTES), MOST_BYTES)
-    with naming():
-        return Probe(hosts, Wire(largest, device), largest, progress).run(seconds)
+    largest = min(max(largest_bytes, LARGE_BYTES), MAX_MESSAGE_BYTES)
+    with translate_connection_errors():
+        return LinkProbe(hosts, TransferTimer(largest, device), largest, progress).run(seconds)
 
 
-class Probe:
-    """One measurement."""
+class LinkProbe:
+    """Runs the sequence of link measurements within a time budget."""
 
-    def __init__(self, hosts: Sequence[int], wire: Wire, largest: int, progress: Progress) -> None:
-        self._hosts, self._wire, self._largest, self._progress = tuple(hosts), wire, largest, progress
-        self._firsts = first_workers(hosts)
-        self._between, self._inside = exchanges(self._firsts), inside(hosts)
+    def __init__(self, hosts: Sequence[int], timer: TransferTimer, largest: int, progress: Progress) -> None:
+        self._hosts, self._timer, self._largest, self._progress = tuple(hosts), timer, largest, progress
+        self._firsts = get_first_workers(hosts)
+        self._between, self._inside = make_pairwise_patterns(self._firsts), make_intra_host_patterns(hosts)
 
-    def run(self, seconds: float) -> Probed:
-        """Measure in about so many seconds. Collective."""
-        self._wire.together()
+    def run(self, seconds: float) -> ProbeResult:
+        """Measure all links in about ``seconds``. Collective."""
+        self._timer.barrier()
         # Open all connections: the first message between two workers may take seconds.
-        for pattern in (*self._between, *self._inside, crossing(self._hosts), fanout(self._hosts)):
-            self._wire.times(partial(self._wire.exchange, pattern, _SMALLEST_BYTES), 1)
+        for pattern in (
+            *self._between,
+            *self._inside,
+            make_cross_host_pattern(self._hosts),
+            make_fanout_pattern(self._hosts),
+        ):
+            self._timer.time_transfer(partial(self._timer.exchange, pattern, _SMALLEST_BYTES), 1)
         several = bool(self._between and self._inside)
-        across = self._line(self._between, seconds * (0.3 if several else 0.5), "links between hosts")
-        within = self._line(self._inside, seconds * (0.1 if several else 0.5), "links inside hosts")
-        half = across is not None and self._takes_turns(across, seconds * 0.1)
-        contention = self._contention(across if len(self._firsts) > 2 else within, seconds * 0.1)
-        alone = 1.0 if across is None else self._alone(across, seconds * 0.1)
+        across = self._measure_link(self._between, seconds * (0.3 if several else 0.5), "links between hosts")
+        within = self._measure_link(self._inside, seconds * (0.1 if several else 0.5), "links inside hosts")
+        half = across is not None and self._is_half_duplex(across, seconds * 0.1)
+        contention = self._measure_contention(across if len(self._firsts) > 2 else within, seconds * 0.1)
+        alone = 1.0 if across is None else self._measure_single_worker_share(across, seconds * 0.1)
         if half:  # a direction that has the link for itself is twice as fast
-            across, within = _faster(across, 2), _faster(within, 2)
-        across, backend = _faster(across, 1 / alone), self._wire.backend
-        links = Probed(self._hosts, across, within, half, contention=contention, alone=alone, backend=backend)
-        rows = self._all_reduces(links.cluster, seconds * 0.3)
-        return replace(links, collective=collective(links.cluster, len(self._hosts), rows), reduced=rows)
+            across, within = _scale_rate(across, 2), _scale_rate(within, 2)
+        across, backend = _scale_rate(across, 1 / alone), self._timer.backend
+        links = ProbeResult(
+            self._hosts, across, within, half, contention=contention, alone=alone, backend=backend
+        )
+        rows = self._time_all_reduces(links.cluster, seconds * 0.3)
+        return replace(
+            links, collective=estimate_collective_factor(links.cluster, len(self._hosts), rows), reduced=rows
+        )
 
-    def _line(self, patterns: Sequence[Pattern], seconds: float, what: str) -> Line | None:
-        """The links of one kind; all patterns are measured at each size."""
+    def _measure_link(self, patterns: Sequence[Pattern], seconds: float, what: str) -> LinkEstimate | None:
+        """Measure the rate and latency of one kind of link; return None if there are no patterns."""
         if not patterns:
             return None
-        acts = [partial(self._wire.exchange, pattern) for pattern in patterns]
-        once = float(self._wire.times(partial(acts[0], LEAST_BYTES), 1).max())
-        fits = LEAST_BYTES * seconds / once / _FEW / len(acts)
-        ascending = sizes(self._allowed(fits / 2))  # together they have twice the bytes of the largest
-        rows, latest = self._rows(acts, ascending, seconds, what)
-        return line(rows, self._rates(latest, ascending[-1]))
+        actions = [partial(self._timer.exchange, pattern) for pattern in patterns]
+        once = float(self._timer.time_transfer(partial(actions[0], MIN_RATE_BYTES), 1).max())
+        fits = MIN_RATE_BYTES * seconds / once / _TARGET_REPEATS / len(actions)
+        ascending = choose_message_sizes(
+            self._clamp_size(fits / 2)
+        )  # all sizes sum to about twice the largest
+        rows, latest = self._time_sizes(actions, ascending, seconds, what)
+        return estimate_link(rows, self._compute_host_rates(latest, ascending[-1]))
 
-    def _allowed(self, size: float) -> int:
-        """The largest size near this one that a largest message may have."""
-        return int(min(max(size, LEAST_BYTES), self._largest))
+    def _clamp_size(self, size: float) -> int:
+        """Clamp ``size`` to the range allowed for the largest message."""
+        return int(min(max(size, MIN_RATE_BYTES), self._largest))
 
-    def _rows(
-        self, acts: Sequence[Act], sizes: Sequence[int], seconds: float, what: str
-    ) -> tuple[list[Row], list[Times]]:
-        """Time all sizes, in turns, so that a disturbance does not spoil all repeats of one size.
+    def _time_sizes(
+        self, actions: Sequence[Transfer], sizes: Sequence[int], seconds: float, what: str
+    ) -> tuple[list[MessageTiming], list[Times]]:
+        """Time all sizes in rotation, so that a disturbance cannot spoil all repeats of one size.
 
         Returns:
-            The rows, in which the slowest worker counts, and the times of the last size, by act.
+            The slowest worker's timing for each size, and each action's raw times for the last size.
         """
-        repeats: list[list[list[Times]]] = [[[] for _ in acts] for _ in sizes]
-        began = self._wire.elapsed
-        for repeat in range(1, MOST_REPEATS + 1):
+        repeats: list[list[list[Times]]] = [[[] for _ in actions] for _ in sizes]
+        began = self._timer.elapsed
+        for repeat in range(1, MAX_REPEATS + 1):
             for parts, size in zip(repeats, sizes, strict=True):
-                for times, act in zip(parts, acts, strict=True):
-                    times.append(self._wire.times(partial(act, size), 1))
+                for times, action in zip(parts, actions, strict=True):
+                    times.append(self._timer.time_transfer(partial(action, size), 1))
                 self._progress(what)
-            took = self._wire.elapsed - began
-            if repeat >= FEWEST_REPEATS and took + took / repeat > seconds:
+            took = self._timer.elapsed - began
+            if repeat >= MIN_REPEATS and took + took / repeat > seconds:
                 break
         whole = [[np.concatenate(times, axis=1) for times in parts] for parts in repeats]
         rows = [
-            row(size, np.concatenate([times.max(axis=0) for times in parts]).tolist())
+            summarize_repeats(size, np.concatenate([times.max(axis=0) for times in parts]).tolist())
             for parts, size in zip(whole, sizes, strict=True)
         ]
         return rows, whole[-1]
 
-    def _takes_turns(self, both: Line, seconds: float) -> bool:
-        """Whether one direction between hosts takes about half as long as both."""
-        at = _heaviest(both, seconds)
-        alone = self._once(one_way(self._firsts), at, seconds, "one way")
-        return both.latency + _carried(both, at) >= _HALF_DUPLEX * alone
+    def _is_half_duplex(self, both: LinkEstimate, seconds: float) -> bool:
+        """Return whether one direction between hosts takes about half as long as both."""
+        at = _pick_largest_size(both, seconds)
+        alone = self._time_pattern(make_one_way_pattern(self._firsts), at, seconds, "one way")
+        return both.latency + _transfer_seconds(both, at) >= _HALF_DUPLEX_RATIO * alone
 
-    def _contention(self, one: Line | None, seconds: float) -> float:
-        """The time of two messages of each worker at once, over twice that of one."""
-        pattern = fanout(self._hosts)
+    def _measure_contention(self, one: LinkEstimate | None, seconds: float) -> float:
+        """Return the time of two concurrent messages per worker, divided by twice the time of one."""
+        pattern = make_fanout_pattern(self._hosts)
         if one is None or not pattern:
             return 1.0
-        at = _heaviest(one, seconds / 2)
-        both = self._once(pattern, at, seconds / 2, "two at once")
-        return max(0.5, (both - one.latency) / (2 * _carried(one, at)))  # never faster than one of them
+        at = _pick_largest_size(one, seconds / 2)
+        both = self._time_pattern(pattern, at, seconds / 2, "two at once")
+        return max(
+            0.5, (both - one.latency) / (2 * _transfer_seconds(one, at))
+        )  # two are never faster than one
 
-    def _alone(self, one: Line, seconds: float) -> float:
-        """The rate of one worker between hosts, as a share of that of all workers of its host together."""
-        pattern = crossing(self._hosts)
+    def _measure_single_worker_share(self, one: LinkEstimate, seconds: float) -> float:
+        """Return one worker's rate between hosts, relative to that of all its host's workers together."""
+        pattern = make_cross_host_pattern(self._hosts)
         most = max(len(pattern.keys() & group) for group in group_by_host(len(self._hosts), self._hosts))
         if most == 1:
             return 1.0
-        at = _heaviest(one, seconds / most)
-        took = self._once(pattern, at, seconds / most, "all workers between hosts")
-        return max(1 / most, (took - one.latency) / (most * _carried(one, at)))
+        at = _pick_largest_size(one, seconds / most)
+        took = self._time_pattern(pattern, at, seconds / most, "all workers between hosts")
+        return max(1 / most, (took - one.latency) / (most * _transfer_seconds(one, at)))
 
-    def _once(self, pattern: Pattern, at: Row, seconds: float, what: str) -> float:
-        """The median of a few exchanges, each of which all workers begin at once."""
-        repeats = int(min(max(seconds / at.seconds, 1), _FEW))
-        times = self._wire.times(partial(self._wire.exchange, pattern, at.bytes), repeats, together=True)
+    def _time_pattern(self, pattern: Pattern, at: MessageTiming, seconds: float, what: str) -> float:
+        """Return the median seconds of a few exchanges, each started at a barrier."""
+        repeats = int(min(max(seconds / at.seconds, 1), _TARGET_REPEATS))
+        times = self._timer.time_transfer(
+            partial(self._timer.exchange, pattern, at.bytes), repeats, together=True
+        )
         self._progress(what)
         return float(np.median(times.max(axis=0)))
 
-    def _all_reduces(self, links: Cluster, seconds: float) -> tuple[Row, ...]:
-        """All-reduces of all workers, as large as the links let them be."""
-        took = Links(links, len(self._hosts)).together().groups
-        fits = LEAST_BYTES * seconds / float(took.seconds(LEAST_BYTES)[0]) / _FEW
-        largest = self._allowed(fits / 2)
+    def _time_all_reduces(self, links: Cluster, seconds: float) -> tuple[MessageTiming, ...]:
+        """Time all-reduces of three sizes, as large as the time budget allows."""
+        took = Links(links, len(self._hosts)).all_reduce_costs().groups
+        fits = MIN_RATE_BYTES * seconds / float(took.duration(MIN_RATE_BYTES)[0]) / _TARGET_REPEATS
+        largest = self._clamp_size(fits / 2)
         ascending = [largest // 16, largest // 4, largest]
-        return tuple(self._rows([self._wire.all_reduce], ascending, seconds, "all-reduce")[0])
+        return tuple(self._time_sizes([self._timer.all_reduce], ascending, seconds, "all-reduce")[0])
 
-    def _rates(self, times: Sequence[Times], size: int) -> tuple[float, ...]:
-        """The rate of each host, by its slowest worker with its better partner, in bits per second."""
+    def _compute_host_rates(self, times: Sequence[Times], size: int) -> tuple[float, ...]:
+        """Return each host's rate in bits per second: that of its slowest worker with its fastest partner."""
         middles = np.stack([np.median(own, axis=1) for own in times])
         fastest = np.where(middles > 0, middles, np.inf).min(axis=0)  # 0: it took no part
         rates = [8 * size / own for own in fastest]
@@ -340,26 +365,26 @@ class Probe:
         )
 
 
-def sizes(largest: int) -> list[int]:
-    """Sizes of messages, ascending; the last four, which show the rate, double."""
+def choose_message_sizes(largest: int) -> list[int]:
+    """Return ascending message sizes up to ``largest``. The last four double, and determine the rate."""
     last = [largest // 8, largest // 4, largest // 2, largest]
     first = [_SMALLEST_BYTES * 4**k for k in range(_SIZES)]
     return [size for size in first if size < last[0] / 2] + last
 
 
-def _heaviest(one: Line, seconds: float) -> Row:
-    """The largest messages of which a few fit into the time, or the smallest that show a rate."""
-    large = [row for row in one.rows if row.bytes >= LEAST_BYTES]
-    return next((row for row in reversed(large) if row.seconds * _FEW < seconds), large[0])
+def _pick_largest_size(one: LinkEstimate, seconds: float) -> MessageTiming:
+    """Return the largest size that can be repeated in ``seconds``, else the smallest that shows a rate."""
+    large = [row for row in one.rows if row.bytes >= MIN_RATE_BYTES]
+    return next((row for row in reversed(large) if row.seconds * _TARGET_REPEATS < seconds), large[0])
 
 
-def _carried(one: Line, at: Row) -> float:
-    """Seconds that the bytes of a message take, without its latency."""
+def _transfer_seconds(one: LinkEstimate, at: MessageTiming) -> float:
+    """Return the seconds that a message's bytes take, without the latency."""
     return at.bytes * 8 / one.bits_per_second
 
 
-def _faster(one: Line | None, factor: float) -> Line | None:
-    """The same links with ``factor`` times the rate."""
+def _scale_rate(one: LinkEstimate | None, factor: float) -> LinkEstimate | None:
+    """Return the link estimate with its rates multiplied by ``factor``."""
     if one is None:
         return None
     rates = tuple(factor * rate for rate in one.rates)
@@ -367,8 +392,8 @@ def _faster(one: Line | None, factor: float) -> Line | None:
 
 
 @contextmanager
-def naming() -> Iterator[None]:
-    """A context that replaces errors of torch.distributed.
+def translate_connection_errors() -> Iterator[None]:
+    """Turn torch.distributed's connection errors inside the block into :class:`PeerLost`.
 
     Raises:
         PeerLost: names the worker that was lost.

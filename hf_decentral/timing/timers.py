@@ -1,7 +1,7 @@
-"""Times the steps of the user's own training loop, by hooks.
+"""Time the steps of the user's training loop with hooks.
 
-They run at the end of the forward pass, when a gradient is ready, and around the optimizer's step with all of
-its own hooks, in which it may gossip.
+The hooks run at the end of the forward pass, when a gradient is ready, and around the optimizer step. That
+step includes the optimizer's own hooks, in which it may gossip.
 """
 
 from __future__ import annotations
@@ -23,45 +23,43 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from hf_decentral.engine.hooks import ModelHook
 from hf_decentral.transport.stopwatch import DEVICES_WITH_STREAMS
 
-"""Asynchronous devices whose modules in torch have events with times."""
-
-Mark = Any
-"""A moment, for the timer that made it."""
+Timestamp = Any
+"""A reading of the CPU clock, or a device event; see :class:`DeviceTimer`."""
 
 
-class Timer:
-    """Marks moments: of the processor's clock, or events on the stream of a GPU, which are read later."""
+class DeviceTimer:
+    """Takes timestamps from the CPU clock, or as events on a GPU stream that are read later."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._module = torch.get_device_module(device) if device.type in DEVICES_WITH_STREAMS else None
 
-    def mark(self) -> Mark:
-        """This moment."""
+    def record(self) -> Timestamp:
+        """Return a timestamp for the current point of execution."""
         if self._module is None:
             return time.perf_counter()
         event = self._module.Event(enable_timing=True)
         event.record(self._module.current_stream(self._device))
         return event
 
-    def seconds(self, first: Mark, second: Mark) -> float:
-        """The time between two moments; waits until both have come."""
+    def elapsed_seconds(self, first: Timestamp, second: Timestamp) -> float:
+        """Return the seconds between two timestamps, waiting until the device has reached both."""
         if self._module is None:
             return float(second - first)
         second.synchronize()
         return float(first.elapsed_time(second)) / 1e3
 
-    def passed(self, mark: Mark) -> bool:
-        """Whether a moment has come; waits for nothing."""
+    def has_completed(self, mark: Timestamp) -> bool:
+        """Return whether the device has reached a timestamp, without waiting."""
         return self._module is None or bool(mark.query())
 
 
-MOST_RECORDS = 1000
-"""The latest steps, which are kept."""
+MAX_RECORDS = 1000
+"""How many of the latest steps are kept."""
 
 
-class Record(NamedTuple):
-    """One step, in seconds since the end of the step before."""
+class StepRecord(NamedTuple):
+    """The timestamps of one step, in seconds since the end of the previous step."""
 
     compute_seconds: float  # when the optimizer began: data, forward and backward, of all micro-batches
     forward_seconds: float | None  # when the (last) forward pass ended; None: no model was given
@@ -71,33 +69,32 @@ class Record(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Steps:
-    """A summary of the steps of one worker, to be sent to the others."""
+class StepSummary:
+    """The step times of one worker, in the form that is sent to the others."""
 
     compute_seconds: tuple[float, ...]  # of each step, in their order
     local_seconds: tuple[float, ...]  # of each step
-    forward_share: float | None  # share of forward in `compute_seconds`; None: not known
+    forward_share: float | None  # the forward pass's share of `compute_seconds`; None if unknown
     # When each parameter had its gradient, as a share of the step's compute time, and its bytes.
     ready: tuple[tuple[float, int], ...]
     parameter_bytes: int  # bytes of all trained parameters
-    dtype: torch.dtype = torch.float32  # of most of these bytes
+    dtype: torch.dtype = torch.float32  # the dtype that holds most of these bytes
 
 
-class _Marks(NamedTuple):
-    """The marks of a step that has ended, perhaps not on the GPU."""
+class _PendingStep(NamedTuple):
+    """The timestamps of a step that has ended on the CPU, but perhaps not yet on the GPU."""
 
-    started: Mark
-    forward: Mark | None
-    ready: list[Mark | None]
-    began: Mark
-    ended: Mark
+    started: Timestamp
+    forward: Timestamp | None
+    ready: list[Timestamp | None]
+    began: Timestamp
+    ended: Timestamp
 
 
 class StepTimer:
-    """Times the steps of an optimizer from its next step on, until it is removed.
+    """Times an optimizer's steps, from its next step until :meth:`remove`.
 
-    A step in which the model was evaluated is not recorded. On a GPU the times are those of its stream, which
-    nothing waits for.
+    Steps with an evaluation are not recorded. On a GPU it times the stream and does not synchronize.
 
     Args:
         optimizer: a torch optimizer, decentralized or not; under a wrapper, the one inside.
@@ -108,92 +105,99 @@ class StepTimer:
         self._optimizer = optimizer
         params = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
         self._bytes = [p.numel() * p.element_size() for p in params]
-        self._held = Counter[torch.dtype]()
+        self._bytes_by_dtype = Counter[torch.dtype]()
         for p, size in zip(params, self._bytes, strict=True):
-            self._held[p.dtype] += size
-        self._timer = Timer(params[0].device if params else torch.device("cpu"))
-        self._records: deque[Record] = deque(maxlen=MOST_RECORDS)
-        self._unread: deque[_Marks] = deque()
-        self._ready: list[Mark | None] = [None] * len(params)
-        self._started: Mark | None = None
-        self._forward: Mark | None = None
-        self._began: Mark | None = None
+            self._bytes_by_dtype[p.dtype] += size
+        self._timer = DeviceTimer(params[0].device if params else torch.device("cpu"))
+        self._records: deque[StepRecord] = deque(maxlen=MAX_RECORDS)
+        self._unread: deque[_PendingStep] = deque()
+        self._ready: list[Timestamp | None] = [None] * len(params)
+        self._started: Timestamp | None = None
+        self._forward: Timestamp | None = None
+        self._began: Timestamp | None = None
         self._depth = 0
-        self._spoilt = False
+        self._evaluated = False
         # A trial makes its timer inside a global pre-hook and removes it inside an optimizer's post-hook.
         # torch is iterating over those two tables then, so the timer uses the other two.
-        first = optimizer.register_step_pre_hook(self._before)
+        first = optimizer.register_step_pre_hook(self._before_step)
         optimizer._optimizer_step_pre_hooks.move_to_end(first.id, last=False)  # type: ignore[attr-defined]
         self._hooks: list[Any] = [
             first,
-            register_optimizer_step_post_hook(self._after),  # runs after the optimizer's own
-            *(p.register_post_accumulate_grad_hook(partial(self._arrived, k)) for k, p in enumerate(params)),
+            register_optimizer_step_post_hook(self._after_step),  # runs after the optimizer's own
+            *(
+                p.register_post_accumulate_grad_hook(partial(self._on_gradient, k))
+                for k, p in enumerate(params)
+            ),
         ]
         if model is not None:
-            self._hooks.append(model.register_forward_hook(ModelHook(self._passed)))
+            self._hooks.append(model.register_forward_hook(ModelHook(self._after_forward)))
 
     @property
-    def records(self) -> list[Record]:
-        """The steps that were timed, oldest first; waits for the GPU."""
+    def records(self) -> list[StepRecord]:
+        """The recorded steps, oldest first. Reading this waits for the GPU."""
         while self._unread:
-            self._read(self._unread.popleft())
+            self._record_step(self._unread.popleft())
         return list(self._records)
 
     def clear(self) -> None:
-        """Forget all steps, and begin again with the next one."""
+        """Discard all records, and start again with the next step."""
         self._unread.clear()
         self._records.clear()
         self._started = None
 
     def remove(self) -> None:
-        """Take all hooks away. The records stay."""
+        """Remove all hooks, and keep the records."""
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
 
-    def steps(self) -> Steps:
-        """The summary of the records."""
-        dtype = max(self._held, key=lambda dtype: self._held[dtype], default=torch.float32)
-        return replace(summary(self.records, self._bytes), dtype=dtype)
+    def summarize(self) -> StepSummary:
+        """Return a summary of the recorded steps."""
+        dtype = max(
+            self._bytes_by_dtype, key=lambda dtype: self._bytes_by_dtype[dtype], default=torch.float32
+        )
+        return replace(summarize_steps(self.records, self._bytes), dtype=dtype)
 
-    # A step that raised leaves its depth behind; a forward pass or a gradient resets it.
+    # A step that raised leaves `_depth` above 0; the next forward pass or gradient resets it.
 
-    def _passed(self, module: nn.Module, args: Any, output: Any) -> None:
+    def _after_forward(self, module: nn.Module, args: Any, output: Any) -> None:
         self._depth = 0
         if module.training:
-            self._forward = self._timer.mark()
+            self._forward = self._timer.record()
         else:
-            self._spoilt = True
+            self._evaluated = True
 
-    def _arrived(self, k: int, p: Tensor) -> None:
+    def _on_gradient(self, k: int, p: Tensor) -> None:
         self._depth = 0
-        self._ready[k] = self._timer.mark()
+        self._ready[k] = self._timer.record()
 
-    def _before(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._depth += 1
-        if self._depth == 1:  # else the step of a class that calls that of the one above it
-            self._began = self._timer.mark()
+        if self._depth == 1:  # otherwise this is a nested super().step()
+            self._began = self._timer.record()
 
-    def _after(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if optimizer is not self._optimizer:
             return
         self._depth -= 1
         if self._depth > 0 or self._began is None:
             return
         self._depth = 0
-        ended = self._timer.mark()
-        if self._started is not None and not self._spoilt:
-            self._unread.append(_Marks(self._started, self._forward, self._ready, self._began, ended))
+        ended = self._timer.record()
+        if self._started is not None and not self._evaluated:
+            self._unread.append(_PendingStep(self._started, self._forward, self._ready, self._began, ended))
             self._ready = [None] * len(self._ready)
-        self._started, self._forward, self._began, self._spoilt = ended, None, None, False
-        while self._unread and self._timer.passed(self._unread[0].ended):
-            self._read(self._unread.popleft())
+        self._started, self._forward, self._began, self._evaluated = ended, None, None, False
+        while self._unread and self._timer.has_completed(self._unread[0].ended):
+            self._record_step(self._unread.popleft())
 
-    def _read(self, marks: _Marks) -> None:
-        since = partial(self._timer.seconds, marks.started)
-        local = self._timer.seconds(marks.began, marks.ended)  # waits for the last mark, before all others
+    def _record_step(self, marks: _PendingStep) -> None:
+        since = partial(self._timer.elapsed_seconds, marks.started)
+        local = self._timer.elapsed_seconds(
+            marks.began, marks.ended
+        )  # first, since it waits for the last event
         self._records.append(
-            Record(
+            StepRecord(
                 since(marks.began),
                 None if marks.forward is None else since(marks.forward),
                 [math.nan if mark is None else since(mark) for mark in marks.ready],
@@ -202,8 +206,8 @@ class StepTimer:
         )
 
 
-def summary(records: Sequence[Record], sizes: Sequence[int]) -> Steps:
-    """The summary of some steps; ``sizes`` are the bytes of each trained parameter, ``[P]``."""
+def summarize_steps(records: Sequence[StepRecord], sizes: Sequence[int]) -> StepSummary:
+    """Summarize step records; ``sizes`` has the bytes of each trained parameter, ``[P]``."""
     forward = [
         record.forward_seconds / record.compute_seconds for record in records if record.forward_seconds
     ]
@@ -213,7 +217,7 @@ def summary(records: Sequence[Record], sizes: Sequence[int]) -> Steps:
         known = [share for share in shares if not math.isnan(share)]
         if known:
             ready.append((min(1.0, median(known)), size))
-    return Steps(
+    return StepSummary(
         tuple(record.compute_seconds for record in records),
         tuple(record.local_seconds for record in records),
         median(forward) if forward else None,

@@ -1,6 +1,6 @@
-"""Figures as people type them: rates of links (``200mbit``) and numbers of parameters.
+"""Parse and format link rates (``200mbit``) and parameter counts (``124M``).
 
-An implausible figure is refused with a question, since it mostly has another unit.
+An implausible value is refused with a suggestion, since its unit is usually wrong.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ MODELS = Table(
         "t5-small": 60_506_624,
     },
 )
-"""Parameters that train, by the name of a model; tied ones count once."""
+"""The number of trainable parameters of each model; tied ones count once."""
 
 DTYPES = Table("dtype", {"float32": 4, "bfloat16": 2, "float16": 2, "float64": 8})
-"""Types in which parameters may be held and sent, and the bytes of a number."""
+"""The bytes per element of each supported parameter dtype."""
 
 LINKS: Mapping[str, str] = {"nvlink": "2000gbit", "pcie": "160gbit", "none": "none"}
 """Rates by name, in one direction, as a collective reaches them: NVLink between A100s (250 GB/s of 300 in the
@@ -41,30 +41,30 @@ data sheet), and PCIe 4.0 with 16 lanes (20 GB/s of 32)."""
 _SCALES = {"": 1.0, "k": 1e3, "m": 1e6, "b": 1e9, "g": 1e9, "t": 1e12}
 _COUNT = re.compile(r"(\d[\d_,]*\.?\d*(?:e\+?\d+)?|\.\d+)\s*([kmbgt]?)", re.IGNORECASE)
 _RATE = re.compile(r"(\d*\.?\d+)([kmgt])bit")
-# The third group means bits; Gb may be bits or bytes, and is asked back like bytes.
+# The third group matches units of bits. "Gb" is ambiguous, so it is refused like bytes.
 _TYPED_RATE = re.compile(
     r"(\d*\.?\d+)\s*([kmgt])(?:(bits?(?:/s)?|bps|bitps)|(?:i?b|bytes?)(?:/s)?)", re.IGNORECASE
 )
 
 
 def bits_per_second(rate: str) -> float | None:
-    """The rate as a number of bits per second; None for ``none``."""
+    """Parse a rate such as ``"200mbit"`` into bits per second; return None for ``"none"``."""
     if rate == "none":
         return None
     match = _RATE.fullmatch(rate)
     bits = float(match[1]) * _SCALES[match[2]] if match else 0.0
     if bits <= 0:
-        raise _not_a_rate(f"{rate!r} was given as the rate of a link")
+        raise _invalid_rate_error(f"{rate!r} was given as the rate of a link")
     return bits
 
 
-def rate(bits: float | None) -> str:
-    """The text of a number of bits per second; ``none`` for None and infinity."""
+def serialize_rate(bits: float | None) -> str:
+    """Return a rate as text that :func:`bits_per_second` parses; ``"none"`` for None or infinity."""
     return "none" if bits is None or math.isinf(bits) else f"{bits / 1e6:.6f}mbit"
 
 
 def link(flag: str, text: str) -> str:
-    """A typed rate as :func:`bits_per_second` reads it.
+    """Validate a rate that the user typed, and return it in the form that :func:`bits_per_second` parses.
 
     Args:
         text: ``25gbit``, ``25 Gbit/s``, ``25Gbps``, ``1.6tbit``, or a name of :data:`LINKS`.
@@ -74,24 +74,24 @@ def link(flag: str, text: str) -> str:
         return LINKS[typed.lower()]
     match = _TYPED_RATE.fullmatch(typed)
     if match is None:
-        raise _not_a_rate(f"{flag}={text!r} was given")
+        raise _invalid_rate_error(f"{flag}={text!r} was given")
     number, prefix = match[1], match[2].lower()
     known = f"{number}{prefix}bit"
     bits = bits_per_second(known) or 0.0
     if not match[3] or match[3] == "Bps":
         raise SettingsError(
             f"{flag}={text!r} was given",
-            f"links are counted in bits, and {number} {prefix.upper()}B/s are {shown(8 * bits)}",
-            f"did you mean {known}, or {shown(8 * bits)}?",
+            f"links are counted in bits, and {number} {prefix.upper()}B/s are {format_rate(8 * bits)}",
+            f"did you mean {known}, or {format_rate(8 * bits)}?",
         )
     if not 1e3 <= bits <= 3.2e12:
-        question = "did you mean gbit?" if bits < 1e3 else f"did you mean {shown(bits / 1000)}?"
+        question = "did you mean gbit?" if bits < 1e3 else f"did you mean {format_rate(bits / 1000)}?"
         raise out_of_range(flag, text, "1kbit to 3.2tbit in each direction", question)
     return known
 
 
-def shown(bits: float | None) -> str:
-    """A rate for people: ``25gbit``; of None, ``none``."""
+def format_rate(bits: float | None) -> str:
+    """Format bits per second for display, such as ``25gbit``; None gives ``none``."""
     if bits is None:
         return "none"
     prefix = "t" if bits >= 1e13 else next((p for p in "gm" if bits >= _SCALES[p]), "k")
@@ -104,16 +104,16 @@ def format_number(value: float) -> str:
 
 
 def shown_link(text: str) -> str:
-    """The rate of a cluster's link for people."""
-    return shown(bits_per_second(text))
+    """Reformat a cluster's stored link rate for display."""
+    return format_rate(bits_per_second(text))
 
 
 def count(flag: str, text: str) -> float:
-    """A number of parameters: ``124M``, ``1.5B``, ``124_439_808``."""
+    """Parse a parameter count such as ``124M``, ``1.5B`` or ``124_439_808``."""
     match = _COUNT.fullmatch(text.strip())
     value = float(re.sub("[_,]", "", match[1])) * _SCALES[match[2].lower()] if match else 0.0
     if value <= 0:
-        expected = "a number above 0, alone or with k, M, B or T behind it"
+        expected = "a number above 0, optionally followed by k, M, B or T"
         raise out_of_range(flag, text, expected, "write for example 124M or 1.5B")
     if not 1e3 <= value <= 1e13:
         question = f"did you {'mean M where you wrote B' if value > 1e13 else 'leave the M out, as in 124M'}?"
@@ -122,15 +122,15 @@ def count(flag: str, text: str) -> float:
 
 
 def within(flag: str, value: float, least: float, most: float, unit: str, question: str) -> float:
-    """The value, if it lies in a range."""
-    if not least <= value <= most:  # nan is in no range
+    """Return ``value`` if it is between ``least`` and ``most``; otherwise raise a :class:`SettingsError`."""
+    if not least <= value <= most:  # also refuses NaN
         raise out_of_range(flag, value, f"{least:g} to {most:,.6g} {unit}".rstrip(), question)
     return value
 
 
-def _not_a_rate(given: str) -> SettingsError:
+def _invalid_rate_error(given: str) -> SettingsError:
     return SettingsError(
         given,
         f"expected a number above 0 with kbit, mbit, gbit or tbit (bits per second), or {', '.join(LINKS)}",
-        "write for example 200mbit or 25gbit, or none for links that nothing slows down",
+        "write for example 200mbit or 25gbit, or none for an unlimited link",
     )

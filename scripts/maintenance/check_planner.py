@@ -1,7 +1,7 @@
-"""Does the planner tell the truth? Predicted against measured step times, on clusters out of namespaces.
+"""Check the planner: compare predicted and measured step times on emulated clusters.
 
-For each cluster of a plan: `hf-decentral calibrate` on it, the planner's answer from that file alone, and
-then `hf-decentral bench`, whose step times were not used before. Needs root and iproute2.
+For each cluster in a list, run `hf-decentral calibrate`, predict from that file alone, and then measure
+with `hf-decentral bench`. Needs root and iproute2.
 
     python scripts/maintenance/check_planner.py --output_dir found                # about an hour
     python scripts/maintenance/check_planner.py --output_dir found --only 4 7     # two clusters of the list
@@ -33,34 +33,34 @@ from hf_decentral.timing import measured
 from hf_decentral.timing.planning import WORTH, best
 from hf_decentral.timing.predict import Prediction
 
-PLANNED = Path(__file__).resolve().parents[1] / "plans" / "planner.yaml"
+DEFAULT_PLAN = Path(__file__).resolve().parents[1] / "plans" / "planner.yaml"
 VARIANTS = ("ddp_tuned", "allreduce+int4", "complete", "ring", "aer", "aer+bf16", "aer+int8")
-BETWEEN_HOSTS = ("hierarchical",)  # the same as others where every host has one worker
+MULTI_WORKER_VARIANTS = ("hierarchical",)  # these duplicate other variants if every host has one worker
 BEST = 3
 
 
 @dataclass
 class Arguments:
     output_dir: str = field(metadata={"help": "folder of the results; clusters found there are not repeated"})
-    plan: str = field(default=str(PLANNED), metadata={"help": "YAML list of clusters"})
-    only: list[int] | None = field(default=None, metadata={"help": "numbers of the list, from 0"})
+    plan: str = field(default=str(DEFAULT_PLAN), metadata={"help": "YAML list of clusters"})
+    only: list[int] | None = field(default=None, metadata={"help": "indices into the list, from 0"})
     blocks: int = field(default=3, metadata={"help": "blocks of each variant; they alternate"})
     steps: int = field(default=12, metadata={"help": "counted steps of a block"})
     seconds: float = field(default=60.0, metadata={"help": "how long each cluster is calibrated"})
-    force: bool = field(default=False, metadata={"help": "take calibrations too that would be refused"})
-    show: bool = field(default=False, metadata={"help": "measure nothing"})
+    force: bool = field(default=False, metadata={"help": "accept disturbed calibrations too"})
+    show: bool = field(default=False, metadata={"help": "only print the existing results"})
 
 
-class Compared(NamedTuple):
-    """One variant on one cluster, in seconds of a step.
+class Comparison(NamedTuple):
+    """The predicted and measured step time of one variant on one cluster, in seconds.
 
     Attributes:
-        variant: as the benchmark calls it.
+        variant: its name in the benchmark.
         predicted: by the planner.
         measured: the benchmark's median.
         low: its lower quartile.
         high: its upper quartile.
-        steps: to the same loss, relative to All-Reduce, from the planner's table.
+        steps: the planner's step ratio for this variant.
     """
 
     variant: str
@@ -72,43 +72,43 @@ class Compared(NamedTuple):
 
     @property
     def error(self) -> float:
-        """Relative to what was measured."""
+        """The prediction's error, relative to the measured time."""
         return self.predicted / self.measured - 1
 
     @property
-    def to_same_loss(self) -> Compared:
-        """The times in which it comes as far as a step of All-Reduce."""
+    def to_same_loss(self) -> Comparison:
+        """This comparison with all times multiplied by the step ratio."""
         times = (self.steps * seconds for seconds in (self.predicted, self.measured, self.low, self.high))
-        return Compared(self.variant, *times)
+        return Comparison(self.variant, *times)
 
 
-class Checked(NamedTuple):
-    """One cluster.
+class ClusterResult(NamedTuple):
+    """The comparisons of all variants on one cluster.
 
     Attributes:
         variants: the times of all.
         auto: which of them ``topology="auto"`` would take.
     """
 
-    variants: list[Compared]
+    variants: list[Comparison]
     auto: str
 
     @property
-    def behind(self) -> float:
-        """By how much what ``auto`` takes is slower than the fastest that was measured, relative to it."""
+    def auto_slowdown(self) -> float:
+        """The relative slowdown of ``auto``'s choice against the fastest measured variant."""
         took = {variant.variant: variant.measured for variant in self.variants}
         return took[self.auto] / min(took.values()) - 1
 
 
-def ranked(variants: Sequence[Compared], alike: float = 1.0, count: int = BEST) -> bool:
-    """Whether the planner's ``count`` fastest are the measured ones, in their order.
+def is_ranked_correctly(variants: Sequence[Comparison], alike: float = 1.0, count: int = BEST) -> bool:
+    """Return whether the planner's ``count`` fastest variants are the measured ones, in the same order.
 
-    Two whose measured quartiles overlap have no order.
+    Variants whose measured quartiles overlap count as tied.
 
     Args:
         variants: those of one cluster.
-        alike: two that are predicted less than this factor apart have no order either.
-        count: how many.
+        alike: variants predicted less than this factor apart count as tied too.
+        count: how many of the fastest to check.
     """
     chosen = sorted(variants, key=lambda variant: variant.predicted)
     for place, each in enumerate(chosen[:count]):
@@ -118,71 +118,70 @@ def ranked(variants: Sequence[Compared], alike: float = 1.0, count: int = BEST) 
     return True
 
 
-def named(row: Prediction) -> str:
-    """A row of a plan, as the benchmark calls it."""
+def get_variant_name(row: Prediction) -> str:
+    """Return the benchmark's name for a row of a plan."""
     name = "ddp_tuned" if (row.topology, row.codec) == (ALLREDUCE, PLAIN) else row.topology
     return name if row.codec == PLAIN else f"{name}+{row.codec}"
 
 
-def predictions(cluster: Path, variants: Sequence[str]) -> tuple[dict[str, Prediction], str]:
-    """The planner's rows for variants of the benchmark, from a file of ``calibrate``, and which of them
-    ``topology="auto"`` would take."""
+def predict_variants(cluster: Path, variants: Sequence[str]) -> tuple[dict[str, Prediction], str]:
+    """Return the planner's row for each variant from a cluster file, and the variant that ``auto`` picks."""
     names = [name.partition("+") for name in variants]
     topologies = list(dict.fromkeys(name for name, *_ in names if name not in TABLE))
     methods = list(dict.fromkeys([PLAIN, *(method for *_, method in names if method)]))
     planned = plan(measured.read(cluster), topologies=topologies, averagings=methods)
-    rows = {named(row): row for row in planned.rows}
+    rows = {get_variant_name(row): row for row in planned.rows}
     auto = best([rows[name] for name in variants if rows[name].topology != ALLREDUCE])
-    return {name: rows[name] for name in variants}, named(auto)
+    return {name: rows[name] for name in variants}, get_variant_name(auto)
 
 
-def measure(case: dict[str, Any], folder: Path, arguments: Arguments) -> None:
-    """Calibrate and benchmark one cluster; both files are whole or absent.
+def measure_cluster(case: dict[str, Any], folder: Path, arguments: Arguments) -> None:
+    """Calibrate and benchmark one cluster. Each result file is either complete or absent.
 
     Raises:
         CalledProcessError: one of them failed, or refused.
     """
     folder.mkdir(parents=True, exist_ok=True)
     flags = [word for name, value in case.items() for word in (f"--{name}", str(value))]
-    variants = [*VARIANTS, *(BETWEEN_HOSTS if case["workers_per_host"] > 1 else ())]
+    variants = [*VARIANTS, *(MULTI_WORKER_VARIANTS if case["workers_per_host"] > 1 else ())]
     bench = ["--variants", ",".join(["none", *variants]), "--blocks", str(arguments.blocks)]
     out = ["--seconds", str(arguments.seconds), "--out", str(folder / "cluster.json")]
     forced = ["--force"] if arguments.force else []
-    _run(["calibrate", *flags, *out, *forced], folder / "calibrate.txt")
-    _run(
+    _run_cli(["calibrate", *flags, *out, *forced], folder / "calibrate.txt")
+    _run_cli(
         ["bench", *flags, *bench, "--steps", str(arguments.steps), "--json", str(folder / "bench.json")],
         folder / "bench.txt",
     )
 
 
-def _run(words: Sequence[str], log: Path) -> None:
+def _run_cli(words: Sequence[str], log: Path) -> None:
     with log.open("w", encoding="utf-8") as stream:
         command = [sys.executable, "-m", "hf_decentral.cli", *words]
         subprocess.run(command, check=True, stdout=stream, stderr=subprocess.STDOUT)
 
 
-def compare(folder: Path) -> Checked:
-    """What was found of one cluster."""
+def load_comparison(folder: Path) -> ClusterResult:
+    """Compare the predictions with the measurements in one cluster's folder."""
     cases = json.loads((folder / "bench.json").read_text(encoding="utf-8"))["cases"]
     cases = [case for case in cases if case["variant"] != "none"]
-    rows, auto = predictions(folder / "cluster.json", [case["variant"] for case in cases])
+    rows, auto = predict_variants(folder / "cluster.json", [case["variant"] for case in cases])
     compared = []
     for case in cases:
         row = rows[case["variant"]]
         times = row.step_seconds, case["step_seconds"], case["low"], case["high"]
-        compared.append(Compared(case["variant"], *times, row.steps_to_same_loss))
-    return Checked(compared, auto)
+        compared.append(Comparison(case["variant"], *times, row.steps_to_same_loss))
+    return ClusterResult(compared, auto)
 
 
-def name_of(case: dict[str, Any]) -> str:
-    """A cluster in a few words, which is its folder too."""
+def get_cluster_name(case: dict[str, Any]) -> str:
+    """Return a short name for a cluster, which is also the name of its folder."""
     words = f"{case['hosts']}x{case['workers_per_host']}_{case['link']}_{case['emulate_ms']}ms"
     slow = f"_slow{case['slow_worker']}x{case['slowdown']}" if "slow_worker" in case else ""
     return f"{words}_{case['emulate_mb']}mb{slow}"
 
 
-def show(clusters: dict[str, Checked], path: Path) -> None:
-    """Print the table, and write and draw it."""
+def report_results(clusters: dict[str, ClusterResult], path: Path) -> None:
+    """Print the results, and write them as JSON and as a plot."""
     table = Table(header_style="bold")
     for heading in ("cluster", "variant", "predicted, ms", "measured, ms", "quartiles", "error"):
         table.add_column(heading, justify="left" if heading in ("cluster", "variant") else "right")
@@ -194,7 +193,7 @@ def show(clusters: dict[str, Checked], path: Path) -> None:
             table.add_row(cluster, name, *times, spread, f"{each.error:+.1%}")
         table.add_section()
     Console(width=124).print(table)
-    figures = summary(clusters)
+    figures = summarize_results(clusters)
     lines = [
         f"{figures['cases']} times on {len(clusters)} clusters",
         f"errors: {figures['median_error']:.1%} in the median, {figures['worst_error']:.1%} at worst",
@@ -205,37 +204,37 @@ def show(clusters: dict[str, Checked], path: Path) -> None:
     ]
     print("\n".join(lines))
     for cluster, checked in clusters.items():
-        if not ranked(checked.variants):
-            print(f"  not in their order{', but alike' * ranked(checked.variants, WORTH)}: {cluster}")
+        if not is_ranked_correctly(checked.variants):
+            print(f"  wrong order{', but tied' * is_ranked_correctly(checked.variants, WORTH)}: {cluster}")
     rows = {
         cluster: {"auto": checked.auto, "variants": [each._asdict() for each in checked.variants]}
         for cluster, checked in clusters.items()
     }
     text = json.dumps({**figures, "found": rows}, indent=1) + "\n"
     (path / "planner.json").write_text(text, encoding="utf-8")
-    draw(clusters, path / "planner.png")
+    plot_results(clusters, path / "planner.png")
 
 
-def summary(clusters: dict[str, Checked]) -> dict[str, float]:
-    """Over all clusters."""
+def summarize_results(clusters: dict[str, ClusterResult]) -> dict[str, float]:
+    """Return the errors and the counts of correct rankings over all clusters."""
     errors = sorted(abs(variant.error) for checked in clusters.values() for variant in checked.variants)
     return {
         "cases": len(errors),
         "median_error": median(errors),
         "worst_error": errors[-1],
-        "ranked_right": sum(ranked(checked.variants) for checked in clusters.values()),
-        "ranked_alike": sum(ranked(checked.variants, WORTH) for checked in clusters.values()),
+        "ranked_right": sum(is_ranked_correctly(checked.variants) for checked in clusters.values()),
+        "ranked_alike": sum(is_ranked_correctly(checked.variants, WORTH) for checked in clusters.values()),
         "ranked_to_same_loss": sum(
-            ranked([variant.to_same_loss for variant in checked.variants], WORTH)
+            is_ranked_correctly([variant.to_same_loss for variant in checked.variants], WORTH)
             for checked in clusters.values()
         ),
         "clusters": len(clusters),
-        "auto_behind": max(checked.behind for checked in clusters.values()),
+        "auto_behind": max(checked.auto_slowdown for checked in clusters.values()),
     }
 
 
-def draw(clusters: dict[str, Checked], path: Path) -> None:
-    """Predicted over measured, a colour for each variant."""
+def plot_results(clusters: dict[str, ClusterResult], path: Path) -> None:
+    """Plot predicted against measured step times, with a colour for each variant."""
     figure = pictures.figure(6, 6)
     axes = figure.subplots()
     everything = [item for checked in clusters.values() for item in checked.variants]
@@ -251,7 +250,7 @@ def draw(clusters: dict[str, Checked], path: Path) -> None:
 
 
 def main() -> None:
-    """Measure what is missing, and tell what was found."""
+    """Measure the clusters that have no result yet, and report all results."""
     arguments: Arguments = HfArgumentParser(Arguments, description=__doc__).parse_args_into_dataclasses()[0]
     cases = yaml.safe_load(Path(arguments.plan).read_text(encoding="utf-8"))
     numbers = range(len(cases)) if arguments.only is None else arguments.only
@@ -261,15 +260,17 @@ def main() -> None:
     folder = Path(arguments.output_dir)
     failed = []
     for case in tqdm(chosen, desc="clusters", disable=arguments.show):
-        if not arguments.show and not (folder / name_of(case) / "bench.json").exists():
+        if not arguments.show and not (folder / get_cluster_name(case) / "bench.json").exists():
             try:
-                measure(case, folder / name_of(case), arguments)
+                measure_cluster(case, folder / get_cluster_name(case), arguments)
             except subprocess.CalledProcessError as error:
-                failed.append(f"{name_of(case)}: {error.cmd[3]} failed, see its log beside")
-    there = {name_of(case): folder / name_of(case) for case in chosen}
-    clusters = {name: compare(where) for name, where in there.items() if (where / "bench.json").exists()}
+                failed.append(f"{get_cluster_name(case)}: {error.cmd[3]} failed, see the log in its folder")
+    there = {get_cluster_name(case): folder / get_cluster_name(case) for case in chosen}
+    clusters = {
+        name: load_comparison(where) for name, where in there.items() if (where / "bench.json").exists()
+    }
     if clusters:
-        show(clusters, folder)
+        report_results(clusters, folder)
     sys.exit("\n".join(failed) or None)
 
 

@@ -1,12 +1,12 @@
-"""The times that "From Promise to Practice" (arXiv 2410.11998) published, beside those of the runtime model.
+"""Compare the times published in "From Promise to Practice" (arXiv 2410.11998) with the runtime model.
 
     python scripts/maintenance/paper_times.py                # a table, in ten seconds
     python scripts/maintenance/paper_times.py --markdown     # the same as Markdown
     python scripts/maintenance/paper_times.py --json times.json --png times.png
 
-Each published pair is a baseline and what replaces it. Per row one number that the paper does not give is
-chosen such that the baseline comes out as published; the other time is then predicted. What else had to be
-assumed stands in the row: of three pairs the model, of all but one the rate of links.
+Each published pair is a baseline and a faster method. Each row fits one value that the paper does not give,
+so that the baseline matches the published time, and then predicts the other time. The row lists the other
+assumptions: the model for three pairs, and the link rates for all but one.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ GPT2, BASE, BIG, RESNET = 124.4e6, 65e6, 213e6, 25.6e6
 NOISE, LENGTHS = 0.01, 0.05
 """Coefficients of variation assumed for batches of one size, and for sentences of many lengths."""
 _HALVINGS = 24
-_PIECES = 32  # in which parameters leave behind a step
+_BUCKETS = 32  # in which gossip sends the parameters
 _FIRST, _LAYERS = 0.31, 12  # GPT-2: the head's share of backward, which has 31 % of the multiplications
 
 
-def gpt2_pieces() -> tuple[Piece, ...]:
-    """Twelve blocks; the embedding, which is the head too, has its gradient when backward ends."""
+def gpt2_gradient_groups() -> tuple[Piece, ...]:
+    """Return GPT-2's gradient groups: twelve blocks, then the tied embedding at the end of backward."""
     block = 7.08e6 / GPT2
     blocks = [(_FIRST + (1 - _FIRST) * (k + 1) / _LAYERS, block) for k in range(_LAYERS)]
     return (*blocks[:-1], (1.0, block), (1.0, 1 - _LAYERS * block))
 
 
 class Pair(NamedTuple):
-    """Two published times, in seconds: of a slower way and of a faster one."""
+    """Two published step times in seconds: of a baseline and of a faster method."""
 
     what: str
     hosts: int
@@ -66,22 +66,22 @@ T4S = Pair("64 T4, All-Reduce → decentralized", 8, 8, 167.3 * MS, 122.2 * MS)
 
 @dataclass(frozen=True)
 class Assumed:
-    """What a pair is explained by."""
+    """The assumptions under which a published pair is modelled."""
 
     pair: Pair
     link: str  # rate of a host's link
     inside: str  # rate inside a host
-    size: float | None  # bytes that travel; None: chosen such that the baseline comes out
-    memory: float  # bytes per second of the GPU's memory, which the optimizer and the averages wait for
+    size: float | None  # bytes sent; None: fitted to the baseline
+    memory: float  # bytes per second of the GPU's memory, which limit the optimizer and averaging
     model: str
     cv: float = NOISE  # coefficient of variation of compute times
     shards: bool = False  # in AER, two hosts exchange one copy; else one ring passes all their workers
-    sparse: str = "aer"  # topology of the faster way
+    sparse: str = "aer"  # topology of the faster method
     pieces: tuple[Piece, ...] = field(default=EVEN, repr=False)  # gradients, as backward makes them
 
     @property
     def words(self) -> str:
-        """For the table."""
+        """The assumptions as text for the table."""
         how = self.sparse if self.sparse != "aer" else f"AER, one {'copy' if self.shards else 'ring'}"
         cv = "" if self.size is None else f", cv {self.cv:.0%}"
         rates = f"{self.link.removesuffix('gbit')} and {self.inside.removesuffix('gbit')} Gbit/s"
@@ -89,26 +89,26 @@ class Assumed:
 
 
 class Prediction(NamedTuple):
-    """What the model says."""
+    """The runtime model's times for one published pair."""
 
     assumed: Assumed
-    free: str  # the chosen number, in words; empty where none gives the baseline
-    baseline: float  # seconds: as published, or the least there can be
-    other: float  # NaN where no number gives the baseline
+    free: str  # the fitted value as text; empty if no value matches the baseline
+    baseline: float  # seconds: as published, or the model's minimum if that is higher
+    other: float  # NaN if no value matches the baseline
 
     @property
     def error(self) -> float:
-        """Of the predicted time, relative."""
+        """The relative error of the predicted time."""
         return self.other / self.assumed.pair.other - 1
 
 
 CASES = (
-    Assumed(GPT, "25gbit", NVLINK, 4 * GPT2, A100, "float32", pieces=gpt2_pieces()),
-    Assumed(GPT, "25gbit", NVLINK, 2 * GPT2, A100, "16-bit", pieces=gpt2_pieces()),
-    Assumed(GPT, "100gbit", NVLINK, 2 * GPT2, A100, "16-bit", pieces=gpt2_pieces()),
-    Assumed(GPT, "100gbit", NVLINK, 4 * GPT2, A100, "float32", pieces=gpt2_pieces()),
-    Assumed(GPT, "200gbit", NVLINK, 4 * GPT2, A100, "float32", pieces=gpt2_pieces()),
-    Assumed(GPT, "400gbit", NVLINK, 4 * GPT2, A100, "float32", pieces=gpt2_pieces()),
+    Assumed(GPT, "25gbit", NVLINK, 4 * GPT2, A100, "float32", pieces=gpt2_gradient_groups()),
+    Assumed(GPT, "25gbit", NVLINK, 2 * GPT2, A100, "16-bit", pieces=gpt2_gradient_groups()),
+    Assumed(GPT, "100gbit", NVLINK, 2 * GPT2, A100, "16-bit", pieces=gpt2_gradient_groups()),
+    Assumed(GPT, "100gbit", NVLINK, 4 * GPT2, A100, "float32", pieces=gpt2_gradient_groups()),
+    Assumed(GPT, "200gbit", NVLINK, 4 * GPT2, A100, "float32", pieces=gpt2_gradient_groups()),
+    Assumed(GPT, "400gbit", NVLINK, 4 * GPT2, A100, "float32", pieces=gpt2_gradient_groups()),
     Assumed(AVERAGING, "25gbit", PCIE4, None, A40, "any size"),
     Assumed(AVERAGING, "25gbit", PCIE4, None, A40, "any size", shards=True),
     Assumed(AVERAGING, "200gbit", NVLINK, None, A100, "any size"),
@@ -123,20 +123,20 @@ CASES = (
 )
 
 
-def hosts_of(pair: Pair) -> tuple[int, ...]:
-    """The host of each worker."""
+def assign_hosts(pair: Pair) -> tuple[int, ...]:
+    """Return the host of each worker."""
     return tuple(host for host in range(pair.hosts) for _ in range(pair.workers_per_host))
 
 
-def measured(assumed: Assumed, compute: float, size: float) -> Measured:
-    """The cluster, were a step's compute seconds and the bytes such."""
+def build_cluster(assumed: Assumed, compute: float, size: float) -> Measured:
+    """Return the cluster for these assumptions, with ``compute`` seconds per step and ``size`` bytes."""
     pair = assumed.pair
     local = 0.0 if assumed.size is None else STEP_PASSES * size / assumed.memory
     cluster = Cluster(
         spread(compute, 0.0 if assumed.size is None else assumed.cv),
         link=assumed.link,
         latency=30e-6,
-        hosts=hosts_of(pair),
+        hosts=assign_hosts(pair),
         inside=assumed.inside,
         inside_latency=5e-6,
     )
@@ -145,26 +145,26 @@ def measured(assumed: Assumed, compute: float, size: float) -> Measured:
     return Measured(pair.hosts * pair.workers_per_host, cluster, work)
 
 
-def methods(assumed: Assumed) -> tuple[Method, Method]:
-    """The baseline and what replaces it."""
-    pair, hosts = assumed.pair, hosts_of(assumed.pair)
+def build_methods(assumed: Assumed) -> tuple[Method, Method]:
+    """Return the baseline and the faster method."""
+    pair, hosts = assumed.pair, assign_hosts(assumed.pair)
     rounds = topology.build(assumed.sparse, len(hosts), hosts)
     if assumed.shards:  # two hosts that average with each other send one copy, as NCCL's trees do
         rounds = replace(rounds, hosts=hosts)
-    piece = math.inf if assumed.size is None else assumed.size / _PIECES
+    bucket_bytes = math.inf if assumed.size is None else assumed.size / _BUCKETS
     baseline = Method(rounds) if pair is GRADIENTS else Method()
     if pair is AVERAGING:
-        baseline = Method(topology.build("complete", len(hosts)), bucket_bytes=piece, order="awc")
-    return baseline, Method(rounds, bucket_bytes=piece, order="awc")
+        baseline = Method(topology.build("complete", len(hosts)), bucket_bytes=bucket_bytes, order="awc")
+    return baseline, Method(rounds, bucket_bytes=bucket_bytes, order="awc")
 
 
-def predicted(assumed: Assumed) -> Prediction:
-    """Choose the free number by the baseline, and predict the other time."""
-    baseline, other = methods(assumed)
+def predict_pair(assumed: Assumed) -> Prediction:
+    """Fit the free value to the baseline, and predict the other time."""
+    baseline, other = build_methods(assumed)
     target, size = assumed.pair.baseline, assumed.size
 
     def at(free: float) -> Measured:
-        return measured(assumed, 1e-9, free) if size is None else measured(assumed, free, size)
+        return build_cluster(assumed, 1e-9, free) if size is None else build_cluster(assumed, free, size)
 
     def seconds(free: float) -> float:
         return step_seconds(at(free), baseline)[0]
@@ -172,24 +172,24 @@ def predicted(assumed: Assumed) -> Prediction:
     least, most = (1.0, 1e10) if size is None else (1e-3 * target, target)
     if seconds(least) > target:
         return Prediction(assumed, "", seconds(least), math.nan)
-    free = _where(seconds, target, least, most)
+    free = _bisect(seconds, target, least, most)
     words = f"{free / 1e6:.1f} MB" if size is None else f"{free / MS:.1f} ms computing"
     return Prediction(assumed, words, seconds(free), step_seconds(at(free), other)[0])
 
 
-def _where(growing: Callable[[float], float], target: float, least: float, most: float) -> float:
+def _bisect(function: Callable[[float], float], target: float, least: float, most: float) -> float:
     for _ in range(_HALVINGS):
         middle = math.sqrt(least * most)
-        least, most = (middle, most) if growing(middle) < target else (least, middle)
+        least, most = (middle, most) if function(middle) < target else (least, middle)
     return math.sqrt(least * most)
 
 
-WORDS = ("pair", "assumed", "chosen")
-NUMBERS = ("baseline, ms", "published, ms", "model, ms", "error", "gain", "model's")
+TEXT_COLUMNS = ("pair", "assumed", "chosen")
+NUMBER_COLUMNS = ("baseline, ms", "published, ms", "model, ms", "error", "gain", "model's")
 
 
-def row(prediction: Prediction) -> tuple[str, ...]:
-    """The cells of :data:`WORDS` and :data:`NUMBERS`."""
+def format_row(prediction: Prediction) -> tuple[str, ...]:
+    """Return the cells for :data:`TEXT_COLUMNS` and :data:`NUMBER_COLUMNS`."""
     pair = prediction.assumed.pair
     published = f"{pair.baseline / MS:.2f}", f"{pair.other / MS:.2f}"
     chosen = prediction.free or f"none: {prediction.baseline / MS:.0f} ms without computing"
@@ -201,18 +201,18 @@ def row(prediction: Prediction) -> tuple[str, ...]:
     return pair.what, prediction.assumed.words, chosen, *published, model, error, gained, gain
 
 
-def table(rows: list[tuple[str, ...]]) -> Table:
-    """A table for people."""
-    shown = Table(*WORDS)
-    for heading in NUMBERS:
+def build_table(rows: list[tuple[str, ...]]) -> Table:
+    """Return the rows as a table for the terminal."""
+    shown = Table(*TEXT_COLUMNS)
+    for heading in NUMBER_COLUMNS:
         shown.add_column(heading, justify="right")
     for cells in rows:
         shown.add_row(*cells)
     return shown
 
 
-def entry(prediction: Prediction) -> dict[str, Any]:
-    """A row for programs, times in seconds; None where no number gives the baseline."""
+def to_json_row(prediction: Prediction) -> dict[str, Any]:
+    """Return a row for the JSON file, with times in seconds; None if no value matches the baseline."""
     pair = prediction.assumed.pair
     return {
         "pair": pair.what,
@@ -225,8 +225,8 @@ def entry(prediction: Prediction) -> dict[str, Any]:
     }
 
 
-def draw(predictions: list[Prediction], path: Path) -> None:
-    """Gains over the baseline, published and predicted."""
+def plot_gains(predictions: list[Prediction], path: Path) -> None:
+    """Plot the published and predicted gains over the baseline."""
     shown = [prediction for prediction in predictions if prediction.free]
     figure = pictures.figure(9, 0.35 * len(shown) + 0.8)
     axes, places = figure.subplots(), range(len(shown))
@@ -244,24 +244,24 @@ def draw(predictions: list[Prediction], path: Path) -> None:
 
 
 def main() -> None:
-    """Print the table, and write what is asked for."""
+    """Print the table, and write the requested files."""
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=raw)
     parser.add_argument("--markdown", action="store_true", help="print Markdown")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the rows there")
     parser.add_argument("--png", type=Path, metavar="FILE", help="draw the gains there")
     arguments = parser.parse_args()
-    predictions = [predicted(case) for case in CASES]
-    rows = [row(prediction) for prediction in predictions]
+    predictions = [predict_pair(case) for case in CASES]
+    rows = [format_row(prediction) for prediction in predictions]
     if arguments.json:
-        files.write_json(arguments.json, {"rows": [entry(prediction) for prediction in predictions]})
+        files.write_json(arguments.json, {"rows": [to_json_row(prediction) for prediction in predictions]})
     if arguments.png:
-        draw(predictions, arguments.png)
+        plot_gains(predictions, arguments.png)
     if arguments.markdown:
-        for cells in ((*WORDS, *NUMBERS), ("---",) * len(rows[0]), *rows):
+        for cells in ((*TEXT_COLUMNS, *NUMBER_COLUMNS), ("---",) * len(rows[0]), *rows):
             print(f"| {' | '.join(cells)} |")
     else:
-        files.make_console(210).print(table(rows))
+        files.make_console(210).print(build_table(rows))
 
 
 if __name__ == "__main__":

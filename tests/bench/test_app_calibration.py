@@ -11,9 +11,9 @@ import psutil
 import pytest
 
 from hf_decentral.bench import app
-from hf_decentral.bench.launch import STARTED
+from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.timing.iteration import Method, timing
+from hf_decentral.timing.iteration import Method, simulate_timing
 from hf_decentral.timing.measured import Measured, read
 from hf_decentral.topology import build
 from tests.bench.hosts import left_by_ended, shaped
@@ -61,7 +61,7 @@ def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
     assert len(result.work.shapes) == 16 and "allreduce+int1" in output
     assert result.about["backend"] == "gloo" and result.about["messages"]["link"]
     # What it is for: both directions at once of 2 MB at 200 Mbit/s cannot be shorter than this.
-    pairs = timing(result, Method(build("ring", 2), order="awc", bucket_bytes=4e6))
+    pairs = simulate_timing(result, Method(build("ring", 2), order="awc", bucket_bytes=4e6))
     assert pairs.step_seconds > 0.08
     assert not left_by_ended()
 
@@ -101,7 +101,7 @@ def _second_worker(pid: int) -> psutil.Process | None:
     for process in psutil.Process(pid).children(recursive=True):
         with suppress(psutil.Error):
             own = process.environ()
-            if own.get("RANK") == "1" and Path(own[STARTED]).exists():
+            if own.get("RANK") == "1" and Path(own[RESULT_FILE_VARIABLE]).exists():
                 return process
     return None
 

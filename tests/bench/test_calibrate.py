@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hf_decentral.bench.calibrate import overheads, smaller
+from hf_decentral.bench.calibrate import measure_overheads, shrink_workload
 from hf_decentral.bench.models import World
 from hf_decentral.bench.settings import Settings
 from hf_decentral.bench.variants import Variant
@@ -39,7 +39,7 @@ class Timed:
 
 def longer(rank: int, hosts: tuple[int, ...]) -> dict[str, float]:
     measured = Measured(len(hosts), Cluster(str(PREDICTED), hosts=hosts), Work(PARAMETERS))
-    return overheads(measured, Timed, World(rank, len(hosts)), 1.0, lambda what: None)
+    return measure_overheads(measured, Timed, World(rank, len(hosts)), 1.0, lambda what: None)
 
 
 @pytest.mark.processes
@@ -76,5 +76,5 @@ def test_a_smaller_workload_takes_a_share_of_the_bytes_and_of_the_time():
         (Settings(model="gpt2-nano"), 1, 0.15),
         (Settings(step_seconds=0.1, slow_worker="1=3"), 1, 0.025),
     ):
-        less = smaller(settings, measured, worker, 0.25)
+        less = shrink_workload(settings, measured, worker, 0.25)
         assert less.step_seconds == pytest.approx(seconds) and less.parameter_bytes == 1e6

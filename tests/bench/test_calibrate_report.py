@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import pytest
 
-from hf_decentral.bench.calibrate_report import disturbances, load, odd_hosts
-from hf_decentral.timing.describe import describe
-from hf_decentral.timing.measured import Line, Probed
-from hf_decentral.timing.timers import Steps
+from hf_decentral.bench.calibrate_report import find_disturbances, find_slow_hosts, get_load_per_core
+from hf_decentral.timing.describe import describe_cluster
+from hf_decentral.timing.measured import LinkEstimate, ProbeResult
+from hf_decentral.timing.timers import StepSummary
 
 QUIET = [0.1] * 2
 
 
-def worker(*seconds: float) -> Steps:
-    return Steps(seconds, (0.001,) * len(seconds), 0.3, ((1.0, 4_000_000),), 4_000_000)
+def worker(*seconds: float) -> StepSummary:
+    return StepSummary(seconds, (0.001,) * len(seconds), 0.3, ((1.0, 4_000_000),), 4_000_000)
 
 
-def link(spread: float, rates: tuple[float, ...] = (2e8, 2e8)) -> Line:
-    return Line(min(rates), 1e-3, spread, rates, ())
+def link(spread: float, rates: tuple[float, ...] = (2e8, 2e8)) -> LinkEstimate:
+    return LinkEstimate(min(rates), 1e-3, spread, rates, ())
 
 
-def told(steps: list[Steps], probed: Probed, loads: list[float] = QUIET) -> list[str]:
-    return disturbances(steps, probed, describe(steps, probed), loads)
+def told(steps: list[StepSummary], probed: ProbeResult, loads: list[float] = QUIET) -> list[str]:
+    return find_disturbances(steps, probed, describe_cluster(steps, probed), loads)
 
 
 STEADY = worker(*(0.1, 0.101, 0.102, 0.103) * 5)
@@ -29,31 +29,31 @@ UNSTEADY = worker(*(0.1, 0.12, 0.14, 0.2) * 5)
 
 
 def test_a_steady_run_is_undisturbed():
-    assert told([STEADY, STEADY], Probed((0, 1), link(0.1))) == []
+    assert told([STEADY, STEADY], ProbeResult((0, 1), link(0.1))) == []
 
 
 def test_an_unsteady_worker_is_named_and_the_load_of_its_host_where_it_is_high():
-    (result,) = told([STEADY, UNSTEADY], Probed((0, 1), link(0.1)))
+    (result,) = told([STEADY, UNSTEADY], ProbeResult((0, 1), link(0.1)))
     assert (
         result.startswith("worker 1 took 100 ms to 200 ms")
         and "load" not in result
         and "processes" not in result
     )
-    (result,) = told([STEADY, UNSTEADY], Probed((0, 1), link(0.1)), [0.0, 2.5])
+    (result,) = told([STEADY, UNSTEADY], ProbeResult((0, 1), link(0.1)), [0.0, 2.5])
     assert "its host had 2.5 processes a core to run" in result
     # One slow step of twenty is no spread: it is a part of the law.
-    assert told([STEADY, worker(*(0.1,) * 19, 0.5)], Probed((0, 1), link(0.1))) == []
+    assert told([STEADY, worker(*(0.1,) * 19, 0.5)], ProbeResult((0, 1), link(0.1))) == []
 
 
 def test_an_unsteady_link_is_named_with_the_host_that_is_odd():
-    (result,) = told([STEADY, STEADY], Probed((0, 1), link(0.5)))
+    (result,) = told([STEADY, STEADY], ProbeResult((0, 1), link(0.5)))
     assert "links between hosts" in result and "50%" in result and "host 1" not in result
-    (result,) = told([STEADY] * 3, Probed((0, 1, 2), link(0.5, (2e8, 5e7, 2e8))), [0.1] * 3)
+    (result,) = told([STEADY] * 3, ProbeResult((0, 1, 2), link(0.5, (2e8, 5e7, 2e8))), [0.1] * 3)
     assert "host 1 has 25% of the others' rate" in result
 
 
 def test_a_link_that_takes_next_to_no_time_may_be_unsteady():
-    assert told([STEADY, STEADY], Probed((0, 1), link(0.5, (1e12, 1e12)))) == []
+    assert told([STEADY, STEADY], ProbeResult((0, 1), link(0.5, (1e12, 1e12)))) == []
 
 
 @pytest.mark.parametrize(
@@ -68,8 +68,8 @@ def test_a_link_that_takes_next_to_no_time_may_be_unsteady():
     ],
 )
 def test_odd_hosts(rates: tuple[float, ...], odd: dict[int, float]):
-    assert odd_hosts(link(0.0, rates)) == odd
+    assert find_slow_hosts(link(0.0, rates)) == odd
 
 
 def test_the_load_of_this_machine_is_a_number():
-    assert load() >= 0
+    assert get_load_per_core() >= 0

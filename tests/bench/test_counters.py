@@ -4,7 +4,7 @@ import socket
 
 import torch
 
-from hf_decentral.bench.measure import Peak, sent_counter, socket_bytes, tensors_in_pages
+from hf_decentral.bench.measure import PeakMemory, count_socket_bytes, make_byte_counter, release_freed_memory
 
 CPU = torch.device("cpu")
 MIB = 1 << 20
@@ -16,40 +16,40 @@ def test_sockets_tell_what_they_sent():
         socket.create_connection(server.getsockname()) as near,
         server.accept()[0] as far,
     ):
-        before = socket_bytes()
+        before = count_socket_bytes()
         near.sendall(bytes(1000))
         far.sendall(bytes(500))
         for end, count in ((far, 1000), (near, 500)):
             while count:
                 count -= len(end.recv(count))
-        assert socket_bytes() - before == 1500  # both ends are ours
+        assert count_socket_bytes() - before == 1500  # both ends are ours
 
 
 def test_only_one_worker_of_a_shaped_host_counts_for_it():
-    assert sent_counter(True, 1, "gloo")(None) == 0.0
+    assert make_byte_counter(True, 1, "gloo")(None) == 0.0
 
 
 def test_nobody_counts_for_others_where_there_are_no_sockets():
-    assert sent_counter(False, 0, "nccl")(None) is None
+    assert make_byte_counter(False, 0, "nccl")(None) is None
 
 
 def test_the_peak_is_seen_though_it_has_passed():
-    with tensors_in_pages():
-        peak = Peak(CPU)
+    with release_freed_memory():
+        peak = PeakMemory(CPU)
         saved = torch.ones(8 * MIB // 4)
-        peak.forget()
+        peak.reset()
         del saved
         passing = torch.ones(64 * MIB // 4)
         del passing
-        assert 60 * MIB < peak.above() < 80 * MIB
+        assert 60 * MIB < peak.get_increase() < 80 * MIB
 
 
 def test_what_was_before_does_not_count():
-    with tensors_in_pages():
-        peak = Peak(CPU)
+    with release_freed_memory():
+        peak = PeakMemory(CPU)
         passing = torch.ones(64 * MIB // 4)
         del passing
         saved = torch.ones(8 * MIB // 4)
-        peak.forget()
-        assert 6 * MIB < peak.above() < 30 * MIB
+        peak.reset()
+        assert 6 * MIB < peak.get_increase() < 30 * MIB
         assert saved.numel()

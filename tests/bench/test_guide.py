@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hf_decentral.bench.report import COLUMNS
 from hf_decentral.bench.settings import MODELS
-from hf_decentral.bench.variants import TABLE, check
+from hf_decentral.bench.variants import TABLE, parse_variants
 from tests.bench.hosts import shaped
 from tests.bench.test_app import KEYS, environment
 from tests.bench.typed import read
@@ -25,7 +25,7 @@ def test_its_commands_can_be_meant():
         words = shlex.split(block.replace("\\\n", " "))
         start = words.index("bench") if "bench" in words else words.index("scripts/benchmark.py")
         settings = read("bench", words[start + 1 :])
-        assert check(settings.names, 4)
+        assert parse_variants(settings.names, 4)
         assert settings.step_seconds or settings.model in MODELS
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import torch.distributed as dist
 
-from hf_decentral.bench.measure import Bench, Sample
+from hf_decentral.bench.measure import BenchmarkRunner, BlockSample
 from hf_decentral.bench.models import World
 from hf_decentral.bench.settings import Benchmark
 from tests.processes import run
@@ -21,14 +21,14 @@ SETTINGS = Benchmark(
 BLOCKS = 2
 
 
-def benched(rank: int, workers: int, keep: bool) -> tuple[dict[str, list[Sample]], dict, dict, int]:
-    bench = Bench(SETTINGS, World(rank, workers, machine=workers))
+def benched(rank: int, workers: int, keep: bool) -> tuple[dict[str, list[BlockSample]], dict, dict, int]:
+    bench = BenchmarkRunner(SETTINGS, World(rank, workers, machine=workers))
     if not keep:
         bench._room_for_all = lambda: False  # type: ignore[method-assign]
-    bench.tune()
-    bench.first()
+    bench.tune_ddp_bucket()
+    bench.measure_memory()
     for number in range(BLOCKS):
-        bench.block(number)
+        bench.run_block(number)
     result = bench.results
     return (
         {name: item.samples for name, item in result.items()},
@@ -71,10 +71,10 @@ def test_what_others_cannot_do_is_left_out_on_all_workers():
 
 def closed(rank: int):
     settings = replace(SETTINGS, variants="ring,allreduce+int4", model="gpt2-nano", shapes="real")
-    bench = Bench(settings, World(rank, 2, machine=2))
-    bench.first()
+    bench = BenchmarkRunner(settings, World(rank, 2, machine=2))
+    bench.measure_memory()
     bench.close()
-    bench.block(0)  # on fresh models
+    bench.run_block(0)  # on fresh models
     return len(dist.distributed_c10d._world.pg_map), bench.results["allreduce+int4"].samples[0]
 
 

@@ -14,10 +14,10 @@ CPU = torch.device("cpu")
 
 
 def test_an_emulated_step_takes_its_time_and_gives_gradients():
-    model = models.Emulated(seconds=0.06, parameters=250_000)
+    model = models.EmulatedModel(seconds=0.06, parameters=250_000)
     assert sum(p.numel() for p in model.parameters()) == pytest.approx(250_000, rel=0.01)
     assert all(p.dim() == 2 for p in model.parameters())
-    inputs = models.batch(Settings(step_seconds=0.06), 0, CPU)
+    inputs = models.make_batch(Settings(step_seconds=0.06), 0, CPU)
     began = time.perf_counter()
     loss = model(**inputs).loss
     forward = time.perf_counter() - began
@@ -30,12 +30,12 @@ def test_an_emulated_step_takes_its_time_and_gives_gradients():
 
 def test_the_size_of_an_emulated_model_is_told_exactly():
     settings = Settings(step_seconds=1e-3, parameter_bytes=2e5)
-    held = sum(4 * p.numel() for p in models.build(settings).parameters())
-    assert models.parameter_bytes(settings) == held == pytest.approx(200_000, rel=0.02)
+    held = sum(4 * p.numel() for p in models.build_model(settings).parameters())
+    assert models.count_parameter_bytes(settings) == held == pytest.approx(200_000, rel=0.02)
 
 
 def test_gradients_are_not_shared():
-    model = models.Emulated(0.0, 10_000)
+    model = models.EmulatedModel(0.0, 10_000)
     model(torch.zeros(1)).loss.backward()
     assert len({p.grad.data_ptr() for p in model.parameters() if p.grad is not None}) == models.LAYERS
 
@@ -43,37 +43,39 @@ def test_gradients_are_not_shared():
 @pytest.mark.parametrize("name", ["gpt2-nano", "gpt2-tiny", "resnet-50"])
 def test_real_models_train_on_their_batch(name):
     settings = Settings(model=name, batch_size=2, block_size=8)
-    model = models.build(settings)
-    model(**models.batch(settings, 0, CPU)).loss.backward()
-    assert models.parameter_bytes(settings) == sum(4 * p.numel() for p in model.parameters())
+    model = models.build_model(settings)
+    model(**models.make_batch(settings, 0, CPU)).loss.backward()
+    assert models.count_parameter_bytes(settings) == sum(4 * p.numel() for p in model.parameters())
     assert any(p.grad is not None for p in model.parameters())
 
 
 def test_the_sizes_of_gpt2_are_the_published_ones():
     for name, millions in (("gpt2-small", 124), ("gpt2-medium", 355), ("gpt2-large", 774), ("gpt2-xl", 1558)):
-        assert models.parameter_bytes(Settings(model=name)) / 4e6 == pytest.approx(millions, rel=0.005)
+        assert models.count_parameter_bytes(Settings(model=name)) / 4e6 == pytest.approx(millions, rel=0.005)
 
 
 def test_resnet_50_has_its_published_size():
-    assert models.parameter_bytes(Settings(model="resnet-50")) / 4e6 == pytest.approx(25.6, rel=0.01)
+    assert models.count_parameter_bytes(Settings(model="resnet-50")) / 4e6 == pytest.approx(25.6, rel=0.01)
 
 
 def test_workers_have_one_model_and_data_of_their_own():
     settings = Settings(model="gpt2-nano", block_size=8)
-    first, second = (torch.nn.utils.parameters_to_vector(models.build(settings).parameters()) for _ in "ab")
+    first, second = (
+        torch.nn.utils.parameters_to_vector(models.build_model(settings).parameters()) for _ in "ab"
+    )
     assert torch.equal(first, second)
-    rows = [models.batch(settings, worker, CPU)["input_ids"] for worker in (0, 1, 0)]
+    rows = [models.make_batch(settings, worker, CPU)["input_ids"] for worker in (0, 1, 0)]
     assert torch.equal(rows[0], rows[2]) and not torch.equal(rows[0], rows[1])
 
 
 def test_an_unknown_model_offers_the_nearest():
     with pytest.raises(SettingsError, match="gpt2-small"):
-        models.build(Settings(model="gpt2-smal"))
+        models.build_model(Settings(model="gpt2-smal"))
 
 
 def test_who_is_slow_and_when():
     def slow(settings: Settings, worker: int) -> list[float]:
-        return [models.slowdown(settings, worker, step) for step in range(1000)]
+        return [models.get_slowdown(settings, worker, step) for step in range(1000)]
 
     assert set(slow(Settings(step_seconds=1e-3), 0)) == {1.0}
     some = Settings(step_seconds=1e-3, jitter=0.25, slowdown=1.5)
@@ -95,19 +97,19 @@ def test_emulated_gpt2_has_the_real_shapes_or_the_given_size():
     emulated = {"model": "gpt2-small", "step_seconds": 1e-3}
     with torch.device("meta"):
         real, ours = (
-            models.build(Settings(model="gpt2-small")),
-            models.build(Settings(**emulated, shapes="real")),
+            models.build_model(Settings(model="gpt2-small")),
+            models.build_model(Settings(**emulated, shapes="real")),
         )
     assert [p.shape for p in ours.parameters()] == [p.shape for p in real.parameters()]
     for size in (1e6, 20e6, 4e9):
         scaled = Settings(**emulated, shapes="scaled", parameter_bytes=size)
-        assert models.parameter_bytes(scaled) == pytest.approx(size, rel=0.001)
+        assert models.count_parameter_bytes(scaled) == pytest.approx(size, rel=0.001)
 
 
 def test_emulated_gpt2_sleeps_its_step_and_has_new_gradients_in_each(monkeypatch):
     slept, gradients = [], []
     monkeypatch.setattr(models, "time", SimpleNamespace(sleep=slept.append))
-    model = models.build(Settings(model="gpt2-nano", step_seconds=0.3, shapes="real"))
+    model = models.build_model(Settings(model="gpt2-nano", step_seconds=0.3, shapes="real"))
     for _ in range(2):
         model.zero_grad()
         model(torch.zeros(1)).loss.backward()

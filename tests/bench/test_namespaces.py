@@ -37,19 +37,19 @@ def told(*words: str) -> str:
 
 @shaped
 def test_hosts_reach_each_other_at_their_rates_and_count_what_they_send():
-    with Namespaces(["100mbit", "50mbit"]) as result:
+    with Namespaces(["100mbit", "50mbit"]) as network:
         take = subprocess.Popen(
-            result.inside(1, [sys.executable, "-c", SEND, "take"]), stdout=subprocess.PIPE, text=True
+            network.inside(1, [sys.executable, "-c", SEND, "take"]), stdout=subprocess.PIPE, text=True
         )
         assert take.stdout is not None and take.stdout.readline() == "ready\n"
-        before = result.sent_bytes(0)
-        told(*result.inside(0, [sys.executable, "-c", SEND, result.address(1)]))
+        before = network.sent_bytes(0)
+        told(*network.inside(0, [sys.executable, "-c", SEND, network.address(1)]))
         assert take.wait(20) == 0
         take.stdout.close()
-        assert 300_000 < result.sent_bytes(0) - before < 400_000
+        assert 300_000 < network.sent_bytes(0) - before < 400_000
         for host, rate in ((0, "100Mbit"), (1, "50Mbit")):
             # Out of the host, and into it at the bridge's port.
-            assert f"rate {rate}" in told(*result.inside(host, ["tc", "qdisc", "show", "dev", "eth0"]))
+            assert f"rate {rate}" in told(*network.inside(host, ["tc", "qdisc", "show", "dev", "eth0"]))
             assert f"rate {rate}" in told("tc", "qdisc", "show", "dev", f"hfd{os.getpid()}p{host}")
     assert not left_by(os.getpid())
 
@@ -128,9 +128,9 @@ def test_two_at_once_have_networks_of_their_own():
     ) as other:
         assert other.stdout is not None and other.stdin is not None
         address = other.stdout.readline().strip()
-        with Namespaces(["1gbit"]) as result:
+        with Namespaces(["1gbit"]) as network:
             assert left_by(other.pid)
-            assert address and address.rpartition(".")[0] != result.address(0).rpartition(".")[0]
+            assert address and address.rpartition(".")[0] != network.address(0).rpartition(".")[0]
         assert left_by(other.pid)
         other.stdin.write("\n")
         other.stdin.flush()
@@ -139,14 +139,14 @@ def test_two_at_once_have_networks_of_their_own():
 
 
 def test_addresses_are_private_and_differ():
-    result = Namespaces(["1gbit"] * namespaces.MOST_HOSTS)
-    outcome = {result.address(host) for host in range(result.hosts)}
-    assert len(outcome) == result.hosts
+    network = Namespaces(["1gbit"] * namespaces.MAX_HOSTS)
+    outcome = {network.address(host) for host in range(network.hosts)}
+    assert len(outcome) == network.hosts
     assert all(address.startswith("10.") and int(address.split(".")[3]) < 255 for address in outcome)
 
 
 def test_names_fit_into_a_device():
-    assert len(f"hfd{2**22}p{namespaces.MOST_HOSTS - 1}") <= 15  # the kernel's longest pid has 7 digits
+    assert len(f"hfd{2**22}p{namespaces.MAX_HOSTS - 1}") <= 15  # the kernel's longest pid has 7 digits
 
 
 def test_a_rate_that_is_none():

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from hf_decentral.bench import report
-from hf_decentral.bench.report import cases, memory_cases
+from hf_decentral.bench.report import summarize_memory, summarize_variants
 
 CASE = {
     "variant": "none", "step_seconds": 0.5, "low": 0.4, "high": 0.6, "ratio_to_ddp": None,
@@ -30,7 +30,7 @@ def printed(table: object) -> str:
 
 
 def test_the_table_tells_units_and_leaves_out_what_nobody_knows():
-    output = printed(report.table(RESULT["cases"], "two hosts"))
+    output = printed(report.build_table(RESULT["cases"], "two hosts"))
     assert "500.0" in output and "1.00" in output
     assert "ddp_tuned (4mb)" in output
     assert "DDP / it" not in output  # there was no ddp
@@ -38,12 +38,12 @@ def test_the_table_tells_units_and_leaves_out_what_nobody_knows():
 
 
 def test_what_was_left_out_is_told(capsys: pytest.CaptureFixture[str]):
-    report.show(RESULT)
+    report.print_result(RESULT)
     assert "left out: decent_dp:aer\n  It is not here." in capsys.readouterr().out
 
 
 def test_the_plot_is_a_picture(tmp_path: Path):
-    report.plot(tmp_path / "sub" / "step.png", RESULT)
+    report.plot_result(tmp_path / "sub" / "step.png", RESULT)
     assert (tmp_path / "sub" / "step.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -69,7 +69,7 @@ def raw(framed: bool = True) -> dict:
 
 
 def test_medians_of_the_slowest_worker_and_ratios_inside_blocks():
-    none, ddp, ring = cases(raw(), ["8mbit", "8mbit"])
+    none, ddp, ring = summarize_variants(raw(), ["8mbit", "8mbit"])
     assert none["step_seconds"] == 1.0
     assert none["ratio_to_compute"] == none["ratio_to_limit"] == 1.0
     assert ddp["step_seconds"] == 4.0
@@ -90,41 +90,41 @@ def test_medians_of_the_slowest_worker_and_ratios_inside_blocks():
 
 
 def test_the_limit_of_each_host_is_its_own_rate():
-    ring = cases(raw(), ["1mbit", "16mbit"])[2]
+    ring = summarize_variants(raw(), ["1mbit", "16mbit"])[2]
     assert ring["ratio_to_limit"] == pytest.approx(2.5 / 8)  # 1e6 bytes at 1 Mbit/s take 8 seconds
 
 
 def test_framing_is_added_where_it_was_not_counted():
-    ring = cases(raw(framed=False), ["1mbit", "16mbit"])[2]
+    ring = summarize_variants(raw(framed=False), ["1mbit", "16mbit"])[2]
     assert ring["ratio_to_limit"] == pytest.approx(2.5 / 8 / (1514 / 1448))
 
 
 def test_without_a_rate_the_limit_is_computing():
-    for case in cases(raw(), ["none", "none"]):
+    for case in summarize_variants(raw(), ["none", "none"]):
         assert case["ratio_to_limit"] == case["ratio_to_compute"]
 
 
 def test_workers_of_a_host_send_together():
     given = raw() | {"workers_per_host": 2}
-    assert cases(given, ["8mbit"])[2]["sent_bytes"] == 3e6
+    assert summarize_variants(given, ["8mbit"])[2]["sent_bytes"] == 3e6
 
 
 def test_bytes_are_a_mean_since_some_blocks_have_one_exchange_more():
     given = raw()
     given["results"][1]["ring"][1][0] = (1.0, 5e6, 0.1)
-    assert cases(given, ["8mbit", "8mbit"])[2]["sent_bytes"] == 3e6
+    assert summarize_variants(given, ["8mbit", "8mbit"])[2]["sent_bytes"] == 3e6
 
 
 def test_what_nobody_counts_is_none():
     given = raw()
     given["results"][1]["ring"][1][2] = (1.0, None, 0.1)
-    assert cases(given, ["8mbit", "8mbit"])[2]["sent_bytes"] is None
+    assert summarize_variants(given, ["8mbit", "8mbit"])[2]["sent_bytes"] is None
     for result in given["results"]:
         del result["ddp"]
-    assert cases(given, ["8mbit", "8mbit"])[1]["ratio_to_ddp"] is None
+    assert summarize_variants(given, ["8mbit", "8mbit"])[1]["ratio_to_ddp"] is None
 
 
 def test_memory_in_units_of_the_parameters():
-    ddp, ring = memory_cases(raw())
+    ddp, ring = summarize_memory(raw())
     assert (ddp["variant"], ring["variant"]) == ("ddp", "ring")
     assert (ddp["memory_above_local"], ring["memory_above_local"]) == (3.5, 1.5)

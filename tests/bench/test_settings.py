@@ -101,12 +101,12 @@ def test_every_flag_is_explained():
 
 
 def test_some_hosts_have_another_rate():
-    assert Settings(link="1gbit", rate_of="2=50mbit").rates(3) == ["1gbit", "1gbit", "50mbit"]
+    assert Settings(link="1gbit", rate_of="2=50mbit").get_link_rates(3) == ["1gbit", "1gbit", "50mbit"]
 
 
 def test_rates_of_no_host():
     for given in ("3=50mbit", "x=50mbit", "50mbit", "1=", "1=none", "-1=50mbit"):
         with pytest.raises(SettingsError, match="HOST=RATE"):
-            Settings(link="1gbit", rate_of=given).rates(3)
+            Settings(link="1gbit", rate_of=given).get_link_rates(3)
     with pytest.raises(SettingsError, match="--link"):  # loopback has no slow host
-        Settings(rate_of="1=50mbit").rates(3)
+        Settings(rate_of="1=50mbit").get_link_rates(3)

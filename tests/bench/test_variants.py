@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.distributed.tensor import DTensor
 
-from hf_decentral.bench.variants import DECENT_TOPOLOGIES, TABLE, check, read
+from hf_decentral.bench.variants import DECENT_TOPOLOGIES, TABLE, parse_variants, read
 from hf_decentral.errors import SettingsError, TopologyError
 from tests.processes import run
 
@@ -20,7 +20,7 @@ STEPS = 6
 )
 def test_a_name_is_read(name):
     assert read(name).name == name
-    assert check([name], 4)
+    assert parse_variants([name], 4)
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_a_name_is_read(name):
 )  # fmt: skip
 def test_what_is_no_variant(name):
     with pytest.raises(SettingsError):
-        check([name], 4)
+        parse_variants([name], 4)
 
 
 def test_a_misspelt_name_offers_the_nearest():
@@ -50,8 +50,8 @@ def test_decent_dp_is_called_by_the_names_of_either():
 
 def test_where_a_host_is_one_worker_hosts_are_what_a_topology_counts():
     with pytest.raises(TopologyError):
-        check(["hypercube"], 2, 3)
-    assert check(["hypercube+fsdp"], 2, 3)
+        parse_variants(["hypercube"], 2, 3)
+    assert parse_variants(["hypercube+fsdp"], 2, 3)
 
 
 def whole(model: torch.nn.Module) -> list[float]:
@@ -73,11 +73,11 @@ def trained(rank: int, names: tuple[str, ...], each: int = 1) -> dict[str, list[
         loop = variant.entry.make(setup)
         for step in range(STEPS):
             x = torch.randn(4, 8, generator=torch.Generator().manual_seed(10 * step + rank))
-            (loop.called(x) - rank).square().mean().backward()
+            (loop.module(x) - rank).square().mean().backward()
             if loop.optimizer is not None:
                 loop.optimizer.step()
                 loop.optimizer.zero_grad()
-        loop.settle()
+        loop.finish_transfers()
         values[name] = whole(model)
     return values
 

@@ -18,7 +18,7 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.trial import LEAST, TRIAL, Trial, build_idle_topology
+from hf_decentral.plugin.trial import MIN_RESUMED_STEPS, TRIAL, Trial, build_idle_topology
 from hf_decentral.timing import Recommendation, plan
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.codec_costs import METHODS
@@ -198,7 +198,7 @@ def _late(rank: int, folder: str) -> tuple[str, str, int]:
     r = Run("auto", name="accumadamw")
     always("ring", "int8")
     r.accelerator.load_state(folder)
-    steps(r, 0, LEAST - 1)
+    steps(r, 0, MIN_RESUMED_STEPS - 1)
     before = r.plugin.topology
     steps(r, 0, 1)
     return before, r.plugin.topology, gossip(r.optimizer).step
@@ -206,7 +206,7 @@ def _late(rank: int, folder: str) -> tuple[str, str, int]:
 
 def test_a_trial_that_is_resumed_near_its_end_times_some_steps_more(checkpoints: Path) -> None:
     results = run(2, _late, str(checkpoints / str(TRIAL - 1)))
-    assert results == [("auto", "ring", TRIAL - 1 + LEAST)] * 2
+    assert results == [("auto", "ring", TRIAL - 1 + MIN_RESUMED_STEPS)] * 2
 
 
 def _elsewhere(rank: int, folder: str) -> tuple[str, int, str, int]:
@@ -400,7 +400,7 @@ def test_a_file_that_one_worker_lacks_is_told_to_all(tmp_path: Path) -> None:
     )
 
 
-def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.Chosen:
+def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.AutoChoice:
     """What four workers of one process choose."""
     params = [torch.nn.Parameter(torch.zeros(4, 10))]
     optimizer = torch.optim.SGD(params, lr=0.1)
@@ -416,7 +416,7 @@ def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.Chosen:
         transport=Memory(4),
     )
     trial = Trial(optimizer, None, lambda trial: None)
-    return chooser._best(measured, trial)
+    return chooser._pick_best(measured, trial)
 
 
 @pytest.mark.parametrize(

@@ -38,20 +38,22 @@ def checked(*words: str) -> subprocess.CompletedProcess[str]:
 def test_a_ranking_is_wrong_only_beyond_the_quartiles(script: ModuleType):
     def found(*times: tuple[float, float]) -> list[object]:
         return [
-            script.Compared(f"v{k}", predicted, took, 0.98 * took, 1.02 * took)
+            script.Comparison(f"v{k}", predicted, took, 0.98 * took, 1.02 * took)
             for k, (predicted, took) in enumerate(times)
         ]
 
-    assert script.ranked(found((1.0, 1.1), (2.0, 2.2), (3.0, 3.1), (4.0, 4.0)))
-    assert not script.ranked(found((1.0, 2.2), (2.0, 1.1), (3.0, 3.1)))
-    assert script.ranked(found((1.0, 1.01), (1.1, 1.0), (3.0, 3.1)))  # measured alike
-    assert script.ranked(found((1.0, 2.2), (1.01, 1.1), (3.0, 3.1)), alike=1.02)
-    assert not script.ranked(found((1.0, 2.2), (1.03, 1.1), (3.0, 3.1)), alike=1.02)
-    assert script.ranked(found((1.0, 1.0), (2.0, 2.0), (3.0, 3.0), (4.0, 6.0), (5.0, 5.0)))  # beyond the best
-    assert not script.ranked(found((1.0, 1.0), (2.0, 2.0), (3.0, 9.0), (4.0, 6.0)))
+    assert script.is_ranked_correctly(found((1.0, 1.1), (2.0, 2.2), (3.0, 3.1), (4.0, 4.0)))
+    assert not script.is_ranked_correctly(found((1.0, 2.2), (2.0, 1.1), (3.0, 3.1)))
+    assert script.is_ranked_correctly(found((1.0, 1.01), (1.1, 1.0), (3.0, 3.1)))  # measured alike
+    assert script.is_ranked_correctly(found((1.0, 2.2), (1.01, 1.1), (3.0, 3.1)), alike=1.02)
+    assert not script.is_ranked_correctly(found((1.0, 2.2), (1.03, 1.1), (3.0, 3.1)), alike=1.02)
+    assert script.is_ranked_correctly(
+        found((1.0, 1.0), (2.0, 2.0), (3.0, 3.0), (4.0, 6.0), (5.0, 5.0))
+    )  # beyond the best
+    assert not script.is_ranked_correctly(found((1.0, 1.0), (2.0, 2.0), (3.0, 9.0), (4.0, 6.0)))
     assert found((1.1, 1.0))[0].error == pytest.approx(0.1)
-    gossip = script.Compared("aer", 1.0, 1.1, 1.0, 1.2, 1.5)
-    assert gossip.to_same_loss == script.Compared("aer", 1.5, pytest.approx(1.65), 1.5, pytest.approx(1.8))
+    gossip = script.Comparison("aer", 1.0, 1.1, 1.0, 1.2, 1.5)
+    assert gossip.to_same_loss == script.Comparison("aer", 1.5, pytest.approx(1.65), 1.5, pytest.approx(1.8))
 
 
 def test_numbers_that_no_plan_has(tmp_path: Path):

@@ -46,7 +46,7 @@ def test_the_published_pairs(script: ModuleType):
 
 
 def test_the_pieces_are_those_of_gpt2(script: ModuleType):
-    pieces = script.gpt2_pieces()
+    pieces = script.gpt2_gradient_groups()
     assert sum(share for _, share in pieces) == pytest.approx(1)
     assert [time for time, _ in pieces] == sorted(time for time, _ in pieces)
     # 12 d^2 a block of width 768 and 13 d numbers beside them, and 50,257 + 1,024 rows of the embeddings.
@@ -56,22 +56,22 @@ def test_the_pieces_are_those_of_gpt2(script: ModuleType):
 
 def test_a_wire_that_is_slower_than_the_step_explains_nothing(script: ModuleType):
     """498 MB of float32 among 16 workers at 25 Gbit/s: 299 ms."""
-    result = script.predicted(case(script, script.GPT, "25gbit", size=4 * script.GPT2))
+    result = script.predict_pair(case(script, script.GPT, "25gbit", size=4 * script.GPT2))
     assert result.free == "" and math.isnan(result.other)
     assert result.baseline > 2 * 15 / 16 * 4 * script.GPT2 * 8 / 25e9 > script.GPT.baseline
-    assert script.row(result)[5:7] == ("", "")
+    assert script.format_row(result)[5:7] == ("", "")
 
 
 @pytest.mark.parametrize("link", ["100gbit", "200gbit"])
 def test_the_chosen_number_gives_the_baseline(script: ModuleType, link: str):
-    result = script.predicted(case(script, script.GPT, link))
+    result = script.predict_pair(case(script, script.GPT, link))
     assert result.baseline == pytest.approx(script.GPT.baseline, rel=1e-5)
     assert result.other < result.baseline
 
 
 def test_averaging_alone_is_what_the_formulas_make_of_it(script: ModuleType):
     """A ring of 16 passes 15/8 of the bytes, AER's two rounds 7/4 between the hosts and 3/2 inside."""
-    result = script.predicted(case(script, script.AVERAGING, "25gbit", shards=False))
+    result = script.predict_pair(case(script, script.AVERAGING, "25gbit", shards=False))
     network, inside = 8 / 25e9, 8 / 160e9
     ratio = (1.75 * network + 1.5 * inside) / 2 / (1.875 * network)
     # Latencies are in it as well, and workers of some pairs wait for those of others.
@@ -80,7 +80,8 @@ def test_averaging_alone_is_what_the_formulas_make_of_it(script: ModuleType):
 
 def test_one_copy_between_two_hosts_is_less_than_a_ring(script: ModuleType):
     times = [
-        script.predicted(case(script, script.A40S, "25gbit", shards=shards)).other for shards in (False, True)
+        script.predict_pair(case(script, script.A40S, "25gbit", shards=shards)).other
+        for shards in (False, True)
     ]
     assert times[1] < times[0]
 
@@ -89,7 +90,7 @@ def test_only_a_fast_link_explains_the_gain_of_gpt2(script: ModuleType):
     """The slower the link, the more of the step is wire, and the more AER is expected to gain."""
     links = ("100gbit", "200gbit", "400gbit")
     cases = [case(script, script.GPT, link, size=4 * script.GPT2) for link in links]
-    gains = [1 - script.predicted(item).other / script.GPT.baseline for item in cases]
+    gains = [1 - script.predict_pair(item).other / script.GPT.baseline for item in cases]
     published = 1 - script.GPT.other / script.GPT.baseline
     assert gains[0] > gains[1] > published > gains[2] > 0
 
@@ -138,16 +139,16 @@ def test_the_gains_are_drawn(script: ModuleType, tmp_path: Path):
     pytest.importorskip("matplotlib")
     unknown = case(script, script.GPT, "25gbit", size=4 * script.GPT2)
     known = case(script, script.AVERAGING, "25gbit", shards=False)
-    script.draw([script.predicted(item) for item in (unknown, known)], tmp_path / "gains.png")
+    script.plot_gains([script.predict_pair(item) for item in (unknown, known)], tmp_path / "gains.png")
     assert (tmp_path / "gains.png").read_bytes().startswith(b"\x89PNG")
 
 
 def test_people_get_a_table(script: ModuleType):
     """A row that nothing explains, and one that is predicted."""
-    results = [script.predicted(item) for item in script.CASES if item.pair is script.AVERAGING]
-    results.append(script.predicted(case(script, script.GPT, "25gbit", size=4 * script.GPT2)))
+    results = [script.predict_pair(item) for item in script.CASES if item.pair is script.AVERAGING]
+    results.append(script.predict_pair(case(script, script.GPT, "25gbit", size=4 * script.GPT2)))
     with (console := Console(width=250)).capture() as printed:
-        console.print(script.table([script.row(item) for item in results]))
+        console.print(script.build_table([script.format_row(item) for item in results]))
     lines = [line for line in printed.get().splitlines() if "Gbit/s" in line]
     assert len(lines) == len(results) and "none: 314 ms" in lines[-1]
     assert all(f"{item.error:+.1%}" in line for item, line in zip(results[:-1], lines, strict=False))

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.measured import Coding, Measured, Work
+from hf_decentral.timing.measured import CompressionCost, Measured, Work
 
 GPT2 = 124_439_808 * 4.0
-CODINGS = {"int8": Coding(0.26, 0.004, 0.002), "int4": Coding(0.14, 0.006, 0.003)}
+CODINGS = {"int8": CompressionCost(0.26, 0.004, 0.002), "int4": CompressionCost(0.14, 0.006, 0.003)}
 
 
 def cluster(hosts: int = 4, each: int = 1, link: str = "1gbit", **changes) -> Measured:

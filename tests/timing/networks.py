@@ -1,4 +1,4 @@
-"""A wire of known links: what it carries takes time by its own clock alone."""
+"""A simulated network with known links and its own clock."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from hf_decentral.timing.probe import Part, Pattern, Times
+from hf_decentral.timing.probe import Pattern, Peers, Times
 
 
 @dataclass
 class Network:
-    """Stands in the place of :class:`hf_decentral.timing.probe.Wire`. Rates are bits per second.
+    """A stand-in for :class:`hf_decentral.timing.probe.TransferTimer`. Rates are bits per second.
 
     Attributes:
         hosts: the host of each worker.
@@ -49,16 +49,16 @@ class Network:
         self._took = np.zeros(len(self.hosts))
         self._luck = np.random.default_rng(0)
 
-    def times(self, act: Callable[[], bool], repeats: int, together: bool = False) -> Times:
+    def time_transfer(self, action: Callable[[], bool], repeats: int, together: bool = False) -> Times:
         results = []
         for _ in range(repeats):
-            act()
+            action()
             longer = 3.0 if self.disturbed[0] <= self.elapsed < self.disturbed[1] else 1.0
             results.append(self._took * longer * np.exp(self.noise * self._luck.standard_normal()))
             self.elapsed += float(results[-1].max())
         return np.stack(results, axis=1)
 
-    def together(self) -> None:
+    def barrier(self) -> None:
         """Everybody is there."""
 
     def exchange(self, pattern: Pattern, size: int) -> bool:
@@ -82,11 +82,11 @@ class Network:
             self._took[:] += self.joining
         return True
 
-    def _waits(self, me: int, part: Part | None, seconds: dict[tuple[str, int, str], float]) -> float:
+    def _waits(self, me: int, part: Peers | None, seconds: dict[tuple[str, int, str], float]) -> float:
         """Until the last of what a worker hears has arrived; 0: it hears nobody."""
-        if part is None or not part.hears:
+        if part is None or not part.sources:
             return 0.0
-        both = {me, *part.hears}
+        both = {me, *part.sources}
         whose = {("link", self.hosts[item]) for item in both} | {
             (kind, item) for kind in ("card", "inside") for item in both
         }

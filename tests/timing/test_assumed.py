@@ -19,7 +19,7 @@ from hf_decentral.timing.assumed import (
     per_host,
     spread,
 )
-from hf_decentral.timing.candidates import coding
+from hf_decentral.timing.candidates import estimate_averaging_cost
 from hf_decentral.timing.cluster import law
 from hf_decentral.timing.units import MODELS
 from tests.timing.clusters import CODINGS, GPT2, cluster
@@ -46,7 +46,7 @@ def test_an_optimizer_takes_a_fifth_at_most():
 @pytest.mark.parametrize("cv", [0.0, 0.05, 0.5, 2.0])
 def test_spread(cv):
     result = law(spread(0.2, cv))
-    times = result.at((np.arange(200_000) + 0.5) / 200_000)
+    times = result.quantile((np.arange(200_000) + 0.5) / 200_000)
     assert result.mean == pytest.approx(0.2)
     assert times.std() == pytest.approx(0.2 * cv, rel=0.05, abs=1e-12)
 
@@ -130,7 +130,7 @@ def test_codes_of_another_dtype_are_not_those_that_were_measured():
     result, _ = instead(
         cluster(codings=CODINGS), Figures(parameter_bytes=40e6, step_seconds=0.5, dtype="bfloat16")
     )
-    coded = coding(result, "int8")
+    coded = estimate_averaging_cost(result, "int8")
     assert coded is not None and coded.payload == pytest.approx(0.5, rel=0.05)
     assert result.about["dtype"] == "bfloat16" and not result.work.codings
 

@@ -119,12 +119,12 @@ def test_nobody_waits_in_idle_rounds():
 def test_a_clock_goes_on_where_it_stood(order: str):
     cluster, rounds = Cluster("lognormal(1, 0.5)", link="8mbit"), topology.build("one_peer_exponential", 6)
     late_by = 0 if order == "cta" else 1
-    whole, half = (clock_of(cluster, rounds, order, steps, 3, late_by) for steps in (30, 15))
-    resumed = Clock(cluster, 6, order, seed=3, late_by=late_by)
-    resumed.load(half.state())
+    whole, half_clock = (clock_of(cluster, rounds, order, steps, 3, late_by) for steps in (30, 15))
+    resumed_clock = Clock(cluster, 6, order, seed=3, late_by=late_by)
+    resumed_clock.load(half_clock.state())
     for step in range(15, 30):
-        go(resumed, rounds(step - late_by), P)
-    assert resumed.step == 30 and (resumed.times == whole.times).all()
+        go(resumed_clock, rounds(step - late_by), P)
+    assert resumed_clock.step == 30 and (resumed_clock.times == whole.times).all()
 
 
 def test_other_seeds_are_other_times():

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.cluster import Cluster, Law, Purpose, law, uniform, uniforms
+from hf_decentral.timing.cluster import Cluster, Law, Purpose, draw_uniforms, law, uniform
 
 LAWS = ["0.1", "constant(0.1)", "gaussian(0.1, 0.02)", "exponential(0.05, 0.05)", "lognormal(0.1, 0.3)"]
 
@@ -90,11 +90,11 @@ def test_a_draw_depends_on_seed_step_and_worker_alone(text: str):
 
 
 def test_other_seeds_steps_and_purposes_are_other_numbers():
-    one = uniforms(0, 0, 50, Purpose.COMPUTE)
+    one = draw_uniforms(0, 0, 50, Purpose.COMPUTE)
     for other in (
-        uniforms(1, 0, 50, Purpose.COMPUTE),
-        uniforms(0, 1, 50, Purpose.COMPUTE),
-        uniforms(0, 0, 50, Purpose.PARTNER),
+        draw_uniforms(1, 0, 50, Purpose.COMPUTE),
+        draw_uniforms(0, 1, 50, Purpose.COMPUTE),
+        draw_uniforms(0, 0, 50, Purpose.PARTNER),
     ):
         assert not np.intersect1d(one, other).size
     assert 0 < uniform(-1, 0, 0, Purpose.COMPUTE) < 1  # any whole number may be a seed

@@ -5,13 +5,15 @@ from __future__ import annotations
 import pytest
 import torch
 
-from hf_decentral.timing.candidates import payload
-from hf_decentral.timing.codec_costs import METHODS, codec_costs
+from hf_decentral.timing.candidates import measure_payload
+from hf_decentral.timing.codec_costs import METHODS, measure_codec_costs
 
 
 def test_every_method_is_timed_and_its_payload_is_that_of_its_codec():
     calls = []
-    result = codec_costs(2_000_000, torch.device("cpu"), seconds=0.3, together=lambda: calls.append(1))
+    result = measure_codec_costs(
+        2_000_000, torch.device("cpu"), seconds=0.3, together=lambda: calls.append(1)
+    )
     assert result.combine_seconds > 0 and len(calls) == 1 + len(METHODS)
     assert list(result.codings) == list(METHODS)
     assert [round(coding.payload, 2) for coding in result.codings.values()] == [0.5, 0.5, 0.26, 0.13]
@@ -19,17 +21,19 @@ def test_every_method_is_timed_and_its_payload_is_that_of_its_codec():
 
 
 def test_times_grow_with_the_parameters_beyond_what_is_timed():
-    small, large = (codec_costs(size, torch.device("cpu"), [], 0.2) for size in (4_000_000, 400_000_000))
+    small, large = (
+        measure_codec_costs(size, torch.device("cpu"), [], 0.2) for size in (4_000_000, 400_000_000)
+    )
     assert large.combine_seconds > 20 * small.combine_seconds and not small.codings
 
 
 def test_a_handful_of_parameters():
-    result = codec_costs(12, torch.device("cpu"), seconds=0.05)
+    result = measure_codec_costs(12, torch.device("cpu"), seconds=0.05)
     assert all(coding.payload > 0 for coding in result.codings.values())
 
 
 def test_codes_of_half_precision_are_a_larger_share_of_it():
     """As the planner counts them where they were not measured."""
-    result = codec_costs(2_000_000, torch.device("cpu"), seconds=0.2, dtype=torch.bfloat16)
+    result = measure_codec_costs(2_000_000, torch.device("cpu"), seconds=0.2, dtype=torch.bfloat16)
     for name, coding in result.codings.items():
-        assert coding.payload == pytest.approx(payload(name, torch.bfloat16).share, rel=0.01), name
+        assert coding.payload == pytest.approx(measure_payload(name, torch.bfloat16).share, rel=0.01), name

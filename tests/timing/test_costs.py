@@ -22,7 +22,7 @@ from hf_decentral._former.costs import (
     ring_all_reduce,
 )
 from hf_decentral.timing.cluster import Cluster, law
-from hf_decentral.timing.iteration import Iteration, Method, timing
+from hf_decentral.timing.iteration import Method, StepSimulation, simulate_timing
 from hf_decentral.timing.links import Links
 from hf_decentral.timing.measured import Measured, Work
 from hf_decentral.topology import Topology
@@ -41,14 +41,14 @@ def cluster_of(per_host: int = 1, hosts: int = 2, **more) -> Cluster:
 
 def step_of(cluster: Cluster, method: Method, work: Work | None = None) -> float:
     workers = len(cluster.hosts or ())
-    return timing(Measured(workers, cluster, work or Work(P)), method).step_seconds
+    return simulate_timing(Measured(workers, cluster, work or Work(P)), method).step_seconds
 
 
 def rounds_of(cluster: Cluster, rounds: Topology) -> list[float]:
     """Seconds of each round on the links."""
     links = Links(cluster, rounds.workers, rounds)
-    costs = [links.of(round) for round in rounds.rounds()]
-    return [max(0.0, cost.arrivals(np.zeros(rounds.workers), P).max()) for cost in costs]
+    costs = [links.round_costs(round) for round in rounds.rounds()]
+    return [max(0.0, cost.arrival_times(np.zeros(rounds.workers), P).max()) for cost in costs]
 
 
 def test_an_exchange():
@@ -68,8 +68,8 @@ def test_the_halves_of_a_ring():
 @pytest.mark.parametrize("workers", [2, 3, 4, 8])
 def test_the_event_model_carries_a_mean_of_all_round_a_ring(workers: int):
     cluster = cluster_of(1, workers)
-    groups = Links(cluster, workers).together().groups
-    assert groups.seconds(P) == pytest.approx([ring_all_reduce(workers, P, NETWORK)], **EXACT)
+    groups = Links(cluster, workers).all_reduce_costs().groups
+    assert groups.duration(P) == pytest.approx([ring_all_reduce(workers, P, NETWORK)], **EXACT)
 
 
 @pytest.mark.parametrize("share", [0.2, 0.5, 0.9])
@@ -158,7 +158,7 @@ LAWS = ["gaussian(1, 0.1)", "lognormal(1, 0.3)", "exponential(0.5, 0.5)", "empir
 @pytest.mark.parametrize("workers", [2, 8, 64])
 def test_a_barrier_waits_for_the_slowest(text: str, workers: int):
     """An all-reduce of next to nothing, 1,500 steps: within five standard errors."""
-    ends = Iteration(Cluster(text), Work(1.0), Method(), workers).ends(1500).max(axis=1)
+    ends = StepSimulation(Cluster(text), Work(1.0), Method(), workers).simulate_end_times(1500).max(axis=1)
     steps = np.diff(ends)
     error = 5 * steps.std() / math.sqrt(len(steps))
     assert abs(steps.mean() - expected_slowest(law(text), workers)) <= error

@@ -18,18 +18,26 @@ from hf_decentral.timing.candidates import dtype_of
 from hf_decentral.timing.cluster import Cluster, Law, law
 from hf_decentral.timing.codec_costs import CodecCosts
 from hf_decentral.timing.describe import (
-    MOST_PIECES,
-    correlation,
-    describe,
-    factors,
-    fit,
-    forward_share,
-    pieces,
-    settled,
+    MAX_GRADIENT_GROUPS,
+    describe_cluster,
+    estimate_correlation,
+    estimate_forward_share,
+    estimate_uncertainty,
+    find_slow_workers,
+    fit_distribution,
+    group_gradients,
 )
-from hf_decentral.timing.iteration import Method, timing
-from hf_decentral.timing.measured import EVEN, Coding, Line, Probed, Row, read, write
-from hf_decentral.timing.timers import Steps
+from hf_decentral.timing.iteration import Method, simulate_timing
+from hf_decentral.timing.measured import (
+    EVEN,
+    CompressionCost,
+    LinkEstimate,
+    MessageTiming,
+    ProbeResult,
+    read,
+    write,
+)
+from hf_decentral.timing.timers import StepSummary
 from hf_decentral.topology import build
 
 READY = ((1.0, 100), (0.8, 300), (0.6, 100))
@@ -43,20 +51,22 @@ def same_draws() -> None:
     RNG.bit_generator.state = BEGIN
 
 
-def steps(seconds: float, jitter: float = 0.01, count: int = 60, ready=READY) -> Steps:
+def steps(seconds: float, jitter: float = 0.01, count: int = 60, ready=READY) -> StepSummary:
     times = seconds * (1 + jitter * RNG.standard_normal(count))
-    return Steps(tuple(times), (0.01,) * count, 0.4, ready, sum(size for _, size in ready))
+    return StepSummary(tuple(times), (0.01,) * count, 0.4, ready, sum(size for _, size in ready))
 
 
-def links(rate: float = 2e8) -> Line:
-    return Line(rate, 1e-3, 0.1, (rate, rate), (Row(1000, 1.0, 0.9, 1.1, 5),))
+def links(rate: float = 2e8) -> LinkEstimate:
+    return LinkEstimate(rate, 1e-3, 0.1, (rate, rate), (MessageTiming(1000, 1.0, 0.9, 1.1, 5),))
 
 
 def test_everything_lands_in_its_place(tmp_path: Path):
-    probed = Probed((0, 0, 1, 1), links(), links(8e9), True, 1.5, (Row(10, 1.0, 1.0, 1.0, 3),), "gloo")
-    codings = [CodecCosts(0.1 * k, {"bf16": Coding(0.5, 0.01 * k, 0.02 * k)}) for k in (1, 2, 3, 6)]
+    probed = ProbeResult(
+        (0, 0, 1, 1), links(), links(8e9), True, 1.5, (MessageTiming(10, 1.0, 1.0, 1.0, 3),), "gloo"
+    )
+    codings = [CodecCosts(0.1 * k, {"bf16": CompressionCost(0.5, 0.01 * k, 0.02 * k)}) for k in (1, 2, 3, 6)]
     workers = [steps(0.1), steps(0.1), steps(0.13), steps(0.1)]
-    result = describe(workers, probed, codings, model="tiny", about={"device": "cpu"})
+    result = describe_cluster(workers, probed, codings, model="tiny", about={"device": "cpu"})
     assert result.workers == 4 and result.hosts == (0, 0, 1, 1) and result.model == "tiny"
     cluster, work = result.cluster, result.work
     assert cluster.law.mean == pytest.approx(0.1, rel=0.01)
@@ -79,11 +89,11 @@ def test_everything_lands_in_its_place(tmp_path: Path):
     write(tmp_path / "cluster.json", result)
     again = read(tmp_path / "cluster.json")
     assert again == result
-    assert timing(again, Method()).step_seconds > 0.13
+    assert simulate_timing(again, Method()).step_seconds > 0.13
 
 
 def test_one_worker_and_no_codec_costs():
-    result = describe([steps(0.1)], Probed((0,)))
+    result = describe_cluster([steps(0.1)], ProbeResult((0,)))
     assert result.cluster.link == result.cluster.inside == "none" and result.cluster.slow == {}
     assert result.work.combine_seconds == 0 and not result.work.codings
     assert result.uncertainty.keys() == {"compute"}
@@ -94,7 +104,7 @@ def times(*seconds: float, jitter: float, count: int = 50) -> list[tuple[float, 
 
 
 def test_of_two_workers_the_faster_one_is_usual():
-    assert set(factors(times(0.2, 0.1, jitter=0.01))) == {0}
+    assert set(find_slow_workers(times(0.2, 0.1, jitter=0.01))) == {0}
 
 
 @pytest.mark.parametrize(
@@ -103,60 +113,62 @@ def test_of_two_workers_the_faster_one_is_usual():
     ids=["less than 1 %", "within the noise"],
 )
 def test_who_is_as_fast_as_the_others(seconds: tuple[float, ...], jitter: float):
-    assert factors(times(*seconds, jitter=jitter)) == {}
+    assert find_slow_workers(times(*seconds, jitter=jitter)) == {}
 
 
 def test_who_is_always_faster_is_no_luck():
     seconds = (0.1, 0.05, 0.05, 0.1, 0.1, 0.05, 0.1, 0.1)
-    result = describe([steps(second, jitter=0.002) for second in seconds], Probed(tuple(range(8))))
+    result = describe_cluster(
+        [steps(second, jitter=0.002) for second in seconds], ProbeResult(tuple(range(8)))
+    )
     assert result.cluster.slow == {k: pytest.approx(0.5, rel=0.01) for k in (1, 2, 5)}
     assert result.cluster.law.mean == pytest.approx(0.1, rel=0.01)
     # With All-Reduce and with gossip alike, all go at the pace of the slower ones.
-    saved = timing(result, Method()).step_seconds
-    assert timing(result, Method(build("ring", 8), order="awc")).step_seconds > 0.97 * saved
+    saved = simulate_timing(result, Method()).step_seconds
+    assert simulate_timing(result, Method(build("ring", 8), order="awc")).step_seconds > 0.97 * saved
 
 
 def test_small_differences_that_last_are_no_luck_either():
-    assert set(factors(times(0.1, 0.103, 0.097, 0.1, jitter=0.003))) == {1, 2}
+    assert set(find_slow_workers(times(0.1, 0.103, 0.097, 0.1, jitter=0.003))) == {1, 2}
 
 
 def test_common_luck_is_seen_and_chance_is_not():
     common = RNG.standard_normal(2_000)
     own = RNG.standard_normal((3, 2_000))
     shared = 0.1 * np.exp(0.1 * (np.sqrt(0.6) * common + np.sqrt(0.4) * own))
-    assert correlation([tuple(item) for item in shared]) == pytest.approx(0.6, abs=0.1)
-    assert correlation([tuple(np.exp(item)) for item in own]) == 0.0
-    assert correlation([tuple(own[0])]) == 0.0
-    assert correlation([(0.1,) * 20, (0.1,) * 20]) == 0.0
+    assert estimate_correlation([tuple(item) for item in shared]) == pytest.approx(0.6, abs=0.1)
+    assert estimate_correlation([tuple(np.exp(item)) for item in own]) == 0.0
+    assert estimate_correlation([tuple(own[0])]) == 0.0
+    assert estimate_correlation([(0.1,) * 20, (0.1,) * 20]) == 0.0
 
 
 def test_how_sure_a_mean_is():
-    assert settled([(0.1,) * 20]) == 0.0
+    assert estimate_uncertainty([(0.1,) * 20]) == 0.0
     drifting = tuple(np.linspace(0.1, 0.2, 50))
-    assert 0.1 < settled([drifting]) < 0.3
+    assert 0.1 < estimate_uncertainty([drifting]) < 0.3
 
 
 def test_small_gradients_are_taken_together_and_none_is_lost():
     ready = tuple((0.4 + 0.6 * (k + 1) / 1000, 4 + k % 3) for k in range(1000))
-    result = pieces(ready, 0.4)
-    assert 20 < len(result) <= MOST_PIECES
+    result = group_gradients(ready, 0.4)
+    assert 20 < len(result) <= MAX_GRADIENT_GROUPS
     assert sum(share for _, share in result) == pytest.approx(1)
     assert result[-1][0] == pytest.approx(1.0) and [t for t, _ in result] == sorted(t for t, _ in result)
-    assert pieces((), 0.3) == EVEN
+    assert group_gradients((), 0.3) == EVEN
 
 
 def test_forward_where_nothing_told():
-    blind = Steps((0.1,), (0.0,), None, ((0.5, 8), (0.2, 8)), 16)
-    assert forward_share([blind]) == 0.2  # no gradient comes before backward
-    assert forward_share([Steps((0.1,), (0.0,), None, ((0.9, 8),), 8)]) == pytest.approx(1 / 3)
-    assert forward_share([steps(0.1)]) == 0.4
+    blind = StepSummary((0.1,), (0.0,), None, ((0.5, 8), (0.2, 8)), 16)
+    assert estimate_forward_share([blind]) == 0.2  # no gradient comes before backward
+    assert estimate_forward_share([StepSummary((0.1,), (0.0,), None, ((0.9, 8),), 8)]) == pytest.approx(1 / 3)
+    assert estimate_forward_share([steps(0.1)]) == 0.4
 
 
 def test_the_planner_reads_the_dtype_of_the_parameters(tmp_path: Path):
     half = replace(steps(0.1), dtype=torch.bfloat16)
-    write(tmp_path / "cluster.json", describe([half, half], Probed((0, 1), links())))
+    write(tmp_path / "cluster.json", describe_cluster([half, half], ProbeResult((0, 1), links())))
     assert dtype_of(read(tmp_path / "cluster.json")) == torch.bfloat16
-    assert dtype_of(describe([steps(0.1)], Probed((0,)))) == torch.float32
+    assert dtype_of(describe_cluster([steps(0.1)], ProbeResult((0,)))) == torch.float32
 
 
 def drawn(text: str, count: int, step: int = 3) -> np.ndarray:
@@ -171,7 +183,7 @@ def slowest_of(samples: np.ndarray, workers: int) -> float:
 
 
 def quantile(result: Law, at: float) -> float:
-    return float(result.at(np.array([at]))[0])
+    return float(result.quantile(np.array([at]))[0])
 
 
 # The tail of a hundred samples is off by some 15 % itself.
@@ -190,7 +202,7 @@ def quantile(result: Law, at: float) -> float:
 )
 def test_each_kind_is_recognised_with_its_tail(text: str, kinds: set[str], count: int, within: float):
     samples = drawn(text, count)
-    result = law(fit(samples))
+    result = law(fit_distribution(samples))
     assert result.kind in kinds
     assert result.mean == pytest.approx(samples.mean(), rel=0.03)
     assert quantile(result, 0.9) == pytest.approx(np.quantile(samples, 0.9), rel=within)
@@ -199,20 +211,22 @@ def test_each_kind_is_recognised_with_its_tail(text: str, kinds: set[str], count
 
 def test_many_samples_bring_the_law_that_they_were_drawn_from():
     for text in ("gaussian(0.1, 0.02)", "lognormal(0.1, 0.3)"):
-        assert law(fit(drawn(text, 100_000))).numbers == pytest.approx(law(text).numbers, rel=0.01)
+        assert law(fit_distribution(drawn(text, 100_000))).numbers == pytest.approx(
+            law(text).numbers, rel=0.01
+        )
 
 
 @pytest.mark.parametrize("text", ["gaussian(0.1, 0.02)", "lognormal(0.1, 0.5)"])
 def test_the_right_kind_is_seldom_rejected(text: str):
     """At 1 %: of 200 sets of samples, more than eight would be a chance of 1 in 4,000 under another seed."""
-    rejected = [fit(drawn(text, 100, step)).startswith("empirical") for step in range(200)]
+    rejected = [fit_distribution(drawn(text, 100, step)).startswith("empirical") for step in range(200)]
     assert sum(rejected) <= 8
 
 
 @pytest.mark.parametrize("usual", [np.full(999, 0.1), drawn("gaussian(0.1, 0.01)", 999)])
 def test_an_outlier_counts_as_the_one_time_that_it_was(usual: np.ndarray):
     samples = np.append(usual, 1.0)
-    result = law(fit(samples))
+    result = law(fit_distribution(samples))
     assert result.kind == "empirical"
     assert result.mean == pytest.approx(samples.mean(), rel=1e-6)
     assert quantile(result, 0.5) == pytest.approx(np.median(samples), rel=0.01)
@@ -220,28 +234,30 @@ def test_an_outlier_counts_as_the_one_time_that_it_was(usual: np.ndarray):
 
 
 def test_steps_of_two_kinds_keep_both():
-    result = law(fit([0.1, 0.1, 0.1, 0.2] * 50))
+    result = law(fit_distribution([0.1, 0.1, 0.1, 0.2] * 50))
     assert result.kind == "empirical" and len(result.numbers) == 33
     assert result.mean == pytest.approx(0.125)
     assert (quantile(result, 0.5), quantile(result, 0.9)) == pytest.approx((0.1, 0.2))
 
 
 def test_few_samples():
-    assert fit([2.0]) == "constant(2)"
-    assert fit([1.0, 1.001]) == "constant(1.0005)"
-    assert law(fit([0.01, 10.0])).mean == pytest.approx(5.005)
+    assert fit_distribution([2.0]) == "constant(2)"
+    assert fit_distribution([1.0, 1.001]) == "constant(1.0005)"
+    assert law(fit_distribution([0.01, 10.0])).mean == pytest.approx(5.005)
 
 
 @given(st.lists(st.floats(1e-6, 1e6), min_size=1, max_size=60), st.randoms())
 def test_whatever_was_measured_has_a_law(samples: list[float], chance):
-    text = fit(samples)
+    text = fit_distribution(samples)
     result = law(text)
     shuffled = samples.copy()
     chance.shuffle(shuffled)
-    assert fit(shuffled) == text
+    assert fit_distribution(shuffled) == text
     if result.kind != "lognormal":
         assert result.mean == pytest.approx(math.fsum(samples) / len(samples), rel=1e-6)
-    scaled = law(fit([8 * sample for sample in samples]))  # a power of two scales without rounding
+    scaled = law(
+        fit_distribution([8 * sample for sample in samples])
+    )  # a power of two scales without rounding
     assert (scaled.kind, scaled.mean) == (result.kind, pytest.approx(8 * result.mean, rel=1e-6))
 
 
@@ -256,4 +272,4 @@ def test_whatever_was_measured_has_a_law(samples: list[float], chance):
 )
 def test_what_is_no_time_is_refused(samples: list[float], told: str):
     with pytest.raises(SettingsError, match=told):
-        fit(samples)
+        fit_distribution(samples)

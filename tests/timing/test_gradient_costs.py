@@ -10,12 +10,12 @@ import torch
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine.reduction import Reduction
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.candidates import Candidate, gradient_coding
-from hf_decentral.timing.codec_costs import gradient_costs
-from hf_decentral.timing.measured import Coding, read, write
+from hf_decentral.timing.candidates import Candidate, estimate_quantizer_cost
+from hf_decentral.timing.codec_costs import measure_quantizer_costs
+from hf_decentral.timing.measured import CompressionCost, read, write
 from hf_decentral.timing.planning import choose, plan
-from hf_decentral.timing.predict import predict
-from hf_decentral.timing.prices import checked
+from hf_decentral.timing.predict import predict_candidates
+from hf_decentral.timing.prices import validate_step_ratios
 from hf_decentral.transport.collectives import Position
 from tests.timing.clusters import cluster
 
@@ -35,29 +35,29 @@ def test_predicted_bytes_are_those_of_the_messages(code):
     reduction = Reduction(shapes, QUANTIZED[code], Position(0, 4), CPU)
     messages = sum(next(reduction.steps(piece, flat)).tensor.nbytes for piece in reduction.pieces)
     measured = cluster(shapes=SHAPES, parameter_bytes=sum(g.nbytes for g in flat.values()))
-    [row] = predict(measured, [Candidate("allreduce", code)], interval=False)
+    [row] = predict_candidates(measured, [Candidate("allreduce", code)], interval=False)
     assert row.sent_bytes == pytest.approx(2 * 3 / 4 * messages)
 
 
 def test_measured_costs_reach_the_planner_through_the_file(tmp_path):
     state = torch.get_rng_state()
-    costs = gradient_costs(SHAPES, 4, CPU, 0.01)
+    costs = measure_quantizer_costs(SHAPES, 4, CPU, 0.01)
     assert torch.equal(state, torch.get_rng_state())
     write(tmp_path / "cluster.json", cluster(shapes=SHAPES, gradient_codings=costs))
     measured = read(tmp_path / "cluster.json")
-    assert {code: gradient_coding(measured, code) for code in QUANTIZED} == costs
+    assert {code: estimate_quantizer_cost(measured, code) for code in QUANTIZED} == costs
     assert all(cost.before_seconds > 0 and cost.after_seconds > 0 for cost in costs.values())
-    larger = measured.work.times(2)
-    assert not larger.shapes and larger.gradient_codings["int1"] == costs["int1"].times(2)
+    larger = measured.work.scaled(2)
+    assert not larger.shapes and larger.gradient_codings["int1"] == costs["int1"].scaled(2)
 
 
 def test_vectors_are_not_quantized():
-    assert set(gradient_costs(((8,),), 2, CPU, 0.01).values()) == {Coding(1.0)}
+    assert set(measure_quantizer_costs(((8,),), 2, CPU, 0.01).values()) == {CompressionCost(1.0)}
 
 
 def test_a_file_without_shapes_gets_estimates():
     measured = read(Path(__file__).parents[1] / "fixtures" / "cluster_without_shapes.json")
-    one, four = (gradient_coding(measured, code) for code in ("int1", "int4"))
+    one, four = (estimate_quantizer_cost(measured, code) for code in ("int1", "int4"))
     assert 1.5 < 32 * one.payload < 2
     assert one.before_seconds > four.before_seconds == measured.work.codings["int4"].before_seconds
 
@@ -66,7 +66,7 @@ def test_one_bit_is_advised_only_where_it_wins():
     assert advised(cluster(link="50mbit")) == "int1"
     assert advised(cluster(link="50mbit"), PRICES | {"allreduce+int1": 2}) == "int2"
     assert advised(cluster(link="1gbit"), dict.fromkeys(PRICES, 1.0)) == "int4"
-    slow = dict.fromkeys(("int1", "int2"), Coding(0.05, 2.0, 1.0))
+    slow = dict.fromkeys(("int1", "int2"), CompressionCost(0.05, 2.0, 1.0))
     assert advised(cluster(link="50mbit", gradient_codings=slow)) == "int4"
     assert advised(cluster(link="50mbit", shapes=((8, 1024),) * 610)) == "int4"
 
@@ -80,4 +80,4 @@ def test_what_cannot_send_one_bit_is_reported():
     planned = plan(cluster(hosts=1, each=4), topologies=["ring"], averagings=["int1"])
     assert set(planned.left_out) == {"ring + int1", "allreduce + int1"}
     with pytest.raises(SettingsError, match="gossip sends weights"):
-        checked({"gossip+int1": 1.1})
+        validate_step_ratios({"gossip+int1": 1.1})

@@ -23,14 +23,14 @@ from hf_decentral.timing.iteration import (
     DDP_BUCKET,
     DDP_FIRST,
     MIB,
-    Iteration,
     Method,
+    StepSimulation,
     Timing,
-    buckets,
-    by_owners,
-    timing,
+    plan_ddp_buckets,
+    quantized_all_reduce_costs,
+    simulate_timing,
 )
-from hf_decentral.timing.measured import Coding, Measured, Work
+from hf_decentral.timing.measured import CompressionCost, Measured, Work
 
 P = 1e6  # one second a message at 8 Mbit/s
 LAWS = ["0.5", "gaussian(0.5, 0.1)", "lognormal(0.5, 0.5)", "exponential(0.2, 0.3)", "empirical(0.3, 0.5, 2)"]
@@ -44,7 +44,7 @@ def behind(name: str, workers: int, hosts: tuple[int, ...] | None = None, size: 
 
 
 def steps_of(cluster: Cluster, method: Method, workers: int, steps: int = 40, work: Work | None = None):
-    return Iteration(cluster, work or Work(P), method, workers).ends(steps)
+    return StepSimulation(cluster, work or Work(P), method, workers).simulate_end_times(steps)
 
 
 def clock_steps(cluster: Cluster, method: Method, workers: int, steps: int = 40, seed: int = 0) -> np.ndarray:
@@ -55,7 +55,7 @@ def clock_steps(cluster: Cluster, method: Method, workers: int, steps: int = 40,
     results = [np.zeros(workers)]
     for step in range(steps):
         begun = step - method.late_by
-        sent = [Sent(rounds(begun), clock.links.of(rounds(begun)).copies * P)] if begun >= 0 else []
+        sent = [Sent(rounds(begun), clock.links.round_costs(rounds(begun)).copies * P)] if begun >= 0 else []
         clock.advance(clock.exchange([sent]))
         results.append(clock.times)
     return np.array(results)
@@ -95,7 +95,7 @@ def test_hearing_fewer_is_never_slower_on_the_same_draws(workers, seed, text, sp
         Method(topology.build("complete", workers), bucket_bytes=P / pieces, order="awc"),
         Method(topology.build("complete", workers)),  # needs the present gradients
     ]
-    ends = [Iteration(*measured, method, workers, seed).ends(25) for method in methods]
+    ends = [StepSimulation(*measured, method, workers, seed).simulate_end_times(25) for method in methods]
     for less, more in pairwise(ends):
         assert (less <= more + 1e-9).all()
 
@@ -113,7 +113,7 @@ def test_more_of_anything_is_never_faster(name: str, after_all: bool, what: str,
     def ends(grown: str) -> np.ndarray:
         f = factor if grown else 1.0
         cluster = Cluster(
-            law("lognormal(0.5, 0.5)").times(f if grown == "compute" else 1.0).text,
+            law("lognormal(0.5, 0.5)").scaled(f if grown == "compute" else 1.0).text,
             {1: f} if grown == "slow" else {},
             f"{8 / f if grown == 'link' else 8:.6f}mbit",
             0.01 * (f if grown == "latency" else 1.0),
@@ -125,15 +125,15 @@ def test_more_of_anything_is_never_faster(name: str, after_all: bool, what: str,
             local_seconds=0.05 * (f if grown == "local" else 1.0),
             combine_seconds=0.02 * (f if grown == "combine" else 1.0),
         )
-        coding = Coding(0.25 * f, 0.03, 0.03) if grown == "payload" else None
+        coding = CompressionCost(0.25 * f, 0.03, 0.03) if grown == "payload" else None
         if what == "payload" and coding is None:
-            coding = Coding(0.25, 0.03, 0.03)
+            coding = CompressionCost(0.25, 0.03, 0.03)
         # As many pieces whatever the bytes.
         size = work.parameter_bytes / 4
         method = Method(
             topology.build(name, 6), coding, bucket_bytes=size, order="awc" if after_all else None
         )
-        return Iteration(cluster, work, method, 6).ends(20)
+        return StepSimulation(cluster, work, method, 6).simulate_end_times(20)
 
     assert (ends(what) >= ends("") - 1e-9).all()
 
@@ -141,7 +141,7 @@ def test_more_of_anything_is_never_faster(name: str, after_all: bool, what: str,
 @pytest.mark.parametrize("name", ["ring", "one_peer_exponential", "aer", "complete"])
 def test_a_worker_that_is_always_slow_sets_the_pace(name: str):
     cluster = Cluster("1", slow={3: 2.5})
-    assert timing(Measured(8, cluster, Work(P)), behind(name, 8)).step_seconds == pytest.approx(2.5)
+    assert simulate_timing(Measured(8, cluster, Work(P)), behind(name, 8)).step_seconds == pytest.approx(2.5)
 
 
 def test_slow_steps_of_the_one_or_the_other_average_out_but_those_of_all_do_not():
@@ -149,7 +149,10 @@ def test_slow_steps_of_the_one_or_the_other_average_out_but_those_of_all_do_not(
     text = "lognormal(1, 0.5)"
     methods = [Method(), behind("complete", 8), behind("ring", 8)]
     own, common = (
-        [timing(Measured(8, Cluster(text, correlation=r), Work(1.0)), method, 600) for method in methods]
+        [
+            simulate_timing(Measured(8, Cluster(text, correlation=r), Work(1.0)), method, 600)
+            for method in methods
+        ]
         for r in (0.0, 1.0)
     )
     assert own[0].step_seconds > 1.2 * own[1].step_seconds > 1.2 * own[2].step_seconds
@@ -170,7 +173,7 @@ def test_correlated_times_have_the_law_that_was_written(text: str, correlation: 
         return
     u = np.array([0.1, 0.25, 0.5, 0.75, 0.9])
     # The share of times below a quantile: five standard errors of 1,500 independent steps.
-    below = (times[:, :, None] <= cluster.law.at(u)).mean((0, 1))
+    below = (times[:, :, None] <= cluster.law.quantile(u)).mean((0, 1))
     assert (np.abs(below - u) <= 5 * np.sqrt(u * (1 - u) / 1500)).all()
     ranks = times.argsort(0).argsort(0)
     # Of ranks it is 6/pi asin(r/2) (Spearman's, of a Gaussian copula).
@@ -197,7 +200,8 @@ def test_a_known_example():
         else:
             method = behind(name, 8) if name else Method()
             runs = [
-                Iteration(cluster, Work(1.0), method, 8, seed).ends(400).max() / 400 for seed in range(12)
+                StepSimulation(cluster, Work(1.0), method, 8, seed).simulate_end_times(400).max() / 400
+                for seed in range(12)
             ]
         assert abs(np.mean(runs) - expected) <= 3 * np.std(runs, ddof=1), name
 
@@ -212,7 +216,9 @@ def test_averaging_hides_behind_the_wire(pieces: int, compute: float):
     h = 0.4 / pieces
     first, last = 0.05 + 1 / pieces, 0.05 + 1.0
     expected = max(compute + pieces * h, first + pieces * h, last + h) + 0.6
-    assert timing(Measured(8, cluster, work), method).step_seconds == pytest.approx(expected, rel=1e-9)
+    assert simulate_timing(Measured(8, cluster, work), method).step_seconds == pytest.approx(
+        expected, rel=1e-9
+    )
 
 
 def test_what_does_not_hide_adds_up():
@@ -220,13 +226,15 @@ def test_what_does_not_hide_adds_up():
     cluster, work = Cluster("0.1", link="8mbit", latency=0.05), Work(P, 1 / 3, 0.6, 0.4)
     for order in ("atc", "cta"):
         method = Method(topology.build("one_peer_exponential", 8), bucket_bytes=P / 4, order=order)
-        result = timing(Measured(8, cluster, work), method).step_seconds
+        result = simulate_timing(Measured(8, cluster, work), method).step_seconds
         assert result == pytest.approx(0.1 + 0.6 + 0.05 + 1.0 + 0.1)
 
 
 def test_codes_are_made_and_read_one_after_the_other():
-    cluster, coding = Cluster("0.1", link="8mbit", latency=0.05), Coding(0.25, 0.3, 0.2)
-    result = timing(Measured(8, cluster, Work(P)), Method(topology.build("ring", 8), coding, P, "awc"))
+    cluster, coding = Cluster("0.1", link="8mbit", latency=0.05), CompressionCost(0.25, 0.3, 0.2)
+    result = simulate_timing(
+        Measured(8, cluster, Work(P)), Method(topology.build("ring", 8), coding, P, "awc")
+    )
     # Two neighbours share the link; two codes are read, the first one before the second has to be there.
     assert result.step_seconds == pytest.approx(0.3 + 0.05 + 2 * 0.25 + 2 * 0.2)
     assert result.sent_bytes == 2 * 0.25 * P
@@ -234,10 +242,10 @@ def test_codes_are_made_and_read_one_after_the_other():
 
 def test_codes_of_gradients_are_made_and_read_behind_backward():
     """With eight buckets the wire takes them one after the other; the last one is encoded after backward."""
-    cluster, coding = Cluster("0.9", link="8mbit"), Coding(0.125, 0.08, 0.16)
+    cluster, coding = Cluster("0.9", link="8mbit"), CompressionCost(0.125, 0.08, 0.16)
     work = Work(8 * MIB, forward_share=1 / 3, pieces=tuple(((k + 1) / 8, 1 / 8) for k in range(8)))
     method = Method(coding=coding, bucket_bytes=MIB, owned=True)
-    result = timing(Measured(4, cluster, work), method)
+    result = simulate_timing(Measured(4, cluster, work), method)
     sent = 2 * 3 / 4 * 0.125 * 8 * MIB
     assert result.sent_bytes == pytest.approx(sent)
     # A bucket is ready every 75 ms, and the wire takes 197 ms for it.
@@ -246,27 +254,27 @@ def test_codes_of_gradients_are_made_and_read_behind_backward():
 
 def test_codes_of_a_large_bucket_travel_in_pieces():
     """All gradients are ready at the end of backward; one piece is encoded while others are on the wire."""
-    cluster, coding = Cluster("0.9", link="8mbit"), Coding(0.125, 0.08, 0.16)
+    cluster, coding = Cluster("0.9", link="8mbit"), CompressionCost(0.125, 0.08, 0.16)
     work = Work(8 * MIB, pieces=((1.0, 1.0),))
-    result = timing(Measured(4, cluster, work), Method(coding=coding, bucket_bytes=MIB, owned=True))
+    result = simulate_timing(Measured(4, cluster, work), Method(coding=coding, bucket_bytes=MIB, owned=True))
     assert result.step_seconds == pytest.approx(0.9 + 0.01 + result.sent_bytes / 1e6 + 0.02)
 
 
 def test_codes_of_gradients_go_between_hosts_only():
     """Sums inside are exact: all bytes go around twice."""
     cluster = Cluster("0.1", link="8mbit", hosts=(0, 0, 1, 1), inside="80mbit")
-    costs = by_owners(cluster, 4, 0.125)
+    costs = quantized_all_reduce_costs(cluster, 4, 0.125)
     assert costs.copies * 0.125 * P == pytest.approx(2 * P + 0.125 * P / 2)
-    assert costs.arrivals(np.zeros(4), 0.125 * P) == pytest.approx([0.2 + 0.125] * 4)
+    assert costs.arrival_times(np.zeros(4), 0.125 * P) == pytest.approx([0.2 + 0.125] * 4)
     # Hosts of unequal size add up nothing inside: two of its workers share the link of a host.
-    uneven = by_owners(replace(cluster, hosts=(0, 0, 1)), 3, 0.125)
-    assert uneven.arrivals(np.zeros(3), 0.125 * P) == pytest.approx([2 * 2 * 2 / 3 * 0.125] * 3)
+    uneven = quantized_all_reduce_costs(replace(cluster, hosts=(0, 0, 1)), 3, 0.125)
+    assert uneven.arrival_times(np.zeros(3), 0.125 * P) == pytest.approx([2 * 2 * 2 / 3 * 0.125] * 3)
 
 
 @pytest.mark.parametrize("hosts", [2, 4, 64])
 def test_quantized_gradients_pay_two_latencies_on_any_number_of_hosts(hosts):
-    costs = by_owners(Cluster("0.1", link="8mbit", latency=0.05), hosts, 0.125)
-    assert costs.arrivals(np.zeros(hosts), 0) == pytest.approx([0.1] * hosts)
+    costs = quantized_all_reduce_costs(Cluster("0.1", link="8mbit", latency=0.05), hosts, 0.125)
+    assert costs.arrival_times(np.zeros(hosts), 0) == pytest.approx([0.1] * hosts)
 
 
 # Sizes of layers, inputs by outputs in float32; 512 by 512 are 1 MiB to the byte.
@@ -295,7 +303,7 @@ def test_buckets_are_those_that_torch_makes(name: str, bias: bool, size: float):
     limits = [int(min(DDP_FIRST, size)), int(size)]
     theirs, _ = dist._compute_bucket_assignment_by_size(results, limits)
     work = Work(sum(sizes), pieces=tuple(((k + 1) / len(sizes), s / sum(sizes)) for k, s in enumerate(sizes)))
-    ours = buckets(work, size)
+    ours = plan_ddp_buckets(work, size)
     assert [share * sum(sizes) for _, share in ours] == pytest.approx(
         [sum(sizes[k] for k in bucket) for bucket in theirs]
     )
@@ -315,13 +323,16 @@ def test_ddp_itself_makes_them_after_its_first_step():
         dist.destroy_process_group()
     sizes = [4 * p.numel() for p in reversed(list(model.parameters()))]
     pieces = tuple(((k + 1) / len(sizes), size / sum(sizes)) for k, size in enumerate(sizes))
-    ours = [round(share * sum(sizes)) for _, share in buckets(Work(sum(sizes), pieces=pieces), DDP_BUCKET)]
+    ours = [
+        round(share * sum(sizes))
+        for _, share in plan_ddp_buckets(Work(sum(sizes), pieces=pieces), DDP_BUCKET)
+    ]
     assert ours == [int(size) for size in output.split(",")]
 
 
 def test_what_limits_a_step():
     def limit(cluster: Cluster, method: Method) -> Timing:
-        return timing(Measured(8, cluster, Work(P)), method)
+        return simulate_timing(Measured(8, cluster, Work(P)), method)
 
     assert limit(Cluster("5", link="8mbit"), behind("ring", 8)).limited_by == "compute"
     slow_link = limit(Cluster("0.1", link="8mbit"), behind("ring", 8))
@@ -343,21 +354,24 @@ def test_the_bytes_of_a_step():
         "complete": 1.75,
         "hierarchical": 1.75,
     }.items():
-        assert timing(Measured(8, cluster, Work(P)), behind(name, 8, cluster.hosts)).sent_bytes == copies * P
-    assert timing(Measured(8, cluster, Work(P)), Method()).sent_bytes == 1.75 * P
+        assert (
+            simulate_timing(Measured(8, cluster, Work(P)), behind(name, 8, cluster.hosts)).sent_bytes
+            == copies * P
+        )
+    assert simulate_timing(Measured(8, cluster, Work(P)), Method()).sent_bytes == 1.75 * P
     rare = Method(topology.every(4, topology.build("ring", 8)), order="awc")
-    assert timing(Measured(8, cluster, Work(P)), rare).sent_bytes == 0.5 * P
+    assert simulate_timing(Measured(8, cluster, Work(P)), rare).sent_bytes == 0.5 * P
 
 
 def test_a_single_worker_waits_for_nobody():
     work = Work(P, local_seconds=0.25)
     for method in (Method(), behind("complete", 1), behind("ring", 1)):
-        result = timing(Measured(1, Cluster("1", link="8mbit", latency=1.0), work), method)
+        result = simulate_timing(Measured(1, Cluster("1", link="8mbit", latency=1.0), work), method)
         assert result.step_seconds == pytest.approx(1.25) and result.sent_bytes == 0
 
 
 def test_what_cannot_be_timed():
     with pytest.raises(SettingsError, match="steps"):
-        Iteration(Cluster(), Work(P), Method(), 4).ends(0)
+        StepSimulation(Cluster(), Work(P), Method(), 4).simulate_end_times(0)
     with pytest.raises(SettingsError, match="hosts"):
-        Iteration(replace(Cluster(), hosts=(0, 1)), Work(P), Method(), 4)
+        StepSimulation(replace(Cluster(), hosts=(0, 1)), Work(P), Method(), 4)

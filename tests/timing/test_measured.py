@@ -15,8 +15,19 @@ from hypothesis import strategies as st
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.cluster import Cluster, law
-from hf_decentral.timing.iteration import Method, timing
-from hf_decentral.timing.measured import EVEN, Coding, Measured, Row, Work, line, read, row, straight, write
+from hf_decentral.timing.iteration import Method, simulate_timing
+from hf_decentral.timing.measured import (
+    EVEN,
+    CompressionCost,
+    Measured,
+    MessageTiming,
+    Work,
+    estimate_link,
+    fit_latency_and_rate,
+    read,
+    summarize_repeats,
+    write,
+)
 from hf_decentral.timing.units import bits_per_second
 
 seconds = st.floats(0, 1e4)
@@ -49,7 +60,9 @@ def clusters(draw: Any) -> Measured:
         correlation=draw(st.floats(0, 1)),
         alone=draw(above),
     )
-    codings = st.dictionaries(st.text(max_size=9), st.builds(Coding, above, seconds, seconds), max_size=3)
+    codings = st.dictionaries(
+        st.text(max_size=9), st.builds(CompressionCost, above, seconds, seconds), max_size=3
+    )
     handled = {field.name: draw(seconds) for field in fields(Work) if field.name.endswith("_seconds")}
     shape = {"pieces": draw(pieces()), "codings": draw(codings)}
     work = Work(draw(above), draw(st.floats(0, 0.99)), **handled, **shape)
@@ -70,7 +83,7 @@ def test_what_is_written_is_read(measured: Measured, tmp_path: Path):
 KNOWN = Measured(
     4,
     Cluster("gaussian(0.1, 0.01)", {1: 2.0}, "1gbit", 0.001, (0, 0, 1, 1), "10gbit", 0.0001, correlation=0.5),
-    Work(4e6, 0.25, 0.01, 0.002, codings={"int8": Coding(0.27, 0.001, 0.002)}),
+    Work(4e6, 0.25, 0.01, 0.002, codings={"int8": CompressionCost(0.27, 0.001, 0.002)}),
     "a model",
     {"compute": 0.02},
 )
@@ -195,7 +208,7 @@ def test_a_cluster_twice_as_slow_takes_twice_as_long(text: str):
     assert slow.cluster.law.mean == pytest.approx(2 * law(text).mean)
     assert bits_per_second(slow.cluster.link) == pytest.approx(0.5e9)
     for method in (Method(), Method(topology.build("aer", 4, measured.hosts), bucket_bytes=4e6, order="awc")):
-        times = [timing(item, method).step_seconds for item in (measured, slow)]
+        times = [simulate_timing(item, method).step_seconds for item in (measured, slow)]
         assert times[1] == pytest.approx(2 * times[0], rel=1e-6)
 
 
@@ -209,7 +222,7 @@ SIZES = [1024 * 4**k for k in range(8)]
 
 
 def test_a_straight_line_is_found_exactly():
-    latency, per_byte = straight(SIZES, [2e-3 + size * 4e-8 for size in SIZES])
+    latency, per_byte = fit_latency_and_rate(SIZES, [2e-3 + size * 4e-8 for size in SIZES])
     assert latency == pytest.approx(2e-3) and per_byte == pytest.approx(4e-8)
 
 
@@ -217,35 +230,39 @@ def test_a_straight_line_is_found_exactly():
 def test_one_size_that_is_off_changes_little(which: int, factor: float):
     seconds = [2e-3 + size * 4e-8 for size in SIZES]
     seconds[which] *= factor
-    latency, per_byte = straight(SIZES, seconds)
+    latency, per_byte = fit_latency_and_rate(SIZES, seconds)
     assert latency == pytest.approx(2e-3, rel=0.1) and per_byte == pytest.approx(4e-8, rel=0.12)
 
 
 def test_a_burst_that_passes_unshaped_gives_no_negative_latency():
     burst = 64 * 1024
     seconds = [1e-4 + max(0, size - burst) * 4e-8 for size in SIZES]
-    latency, per_byte = straight(SIZES, seconds)
+    latency, per_byte = fit_latency_and_rate(SIZES, seconds)
     assert 0 <= latency <= 1e-3 and per_byte == pytest.approx(4e-8, rel=0.05)
 
 
 def test_links_too_fast_to_be_seen_have_a_rate_all_the_same():
-    latency, per_byte = straight([1024, 4096, 16384], [1e-3, 0.9e-3, 0.8e-3])
+    latency, per_byte = fit_latency_and_rate([1024, 4096, 16384], [1e-3, 0.9e-3, 0.8e-3])
     assert latency >= 0 and per_byte > 0
 
 
 def test_repeats_that_were_disturbed_do_not_make_a_link_slower():
     undisturbed = {size: 1e-3 + size * 4e-8 for size in SIZES}
-    rows = [row(size, [once, 3 * once, once, 2 * once, once]) for size, once in undisturbed.items()]
-    rows[-1] = row(SIZES[-1], [undisturbed[SIZES[-1]] * factor for factor in (1, 1.5, 1.4, 1, 1.3)])
-    result = line(rows, [1.0])
+    rows = [
+        summarize_repeats(size, [once, 3 * once, once, 2 * once, once]) for size, once in undisturbed.items()
+    ]
+    rows[-1] = summarize_repeats(
+        SIZES[-1], [undisturbed[SIZES[-1]] * factor for factor in (1, 1.5, 1.4, 1, 1.3)]
+    )
+    result = estimate_link(rows, [1.0])
     assert result.bits_per_second == pytest.approx(2e8, rel=1e-6) and result.latency == pytest.approx(1e-3)
 
 
 def test_a_row_has_quartiles_and_a_line_the_spread_of_its_largest_sizes():
-    small = row(1000, [1.0, 2.0, 9.0])
+    small = summarize_repeats(1000, [1.0, 2.0, 9.0])
     assert (small.seconds, small.low, small.high, small.repeats) == (2.0, 1.5, 5.5, 3)
     assert small.spread == pytest.approx(2.0)
-    rows = [small, Row(2000, 4.0, 3.9, 4.1, 5), Row(4000, 8.0, 7.8, 8.6, 5)]
-    result = line(rows, [1.0])
+    rows = [small, MessageTiming(2000, 4.0, 3.9, 4.1, 5), MessageTiming(4000, 8.0, 7.8, 8.6, 5)]
+    result = estimate_link(rows, [1.0])
     assert result.spread == pytest.approx(0.1)
     assert result.bits_per_second == pytest.approx(8 / 2e-3, rel=0.1)

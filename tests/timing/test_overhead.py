@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from hf_decentral import topology
-from hf_decentral.bench.calibrate import predicted
+from hf_decentral.bench.calibrate import predict_without_overhead
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing import measured as files
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.iteration import Method, step_seconds
-from hf_decentral.timing.measured import Coding, Measured, Work
+from hf_decentral.timing.measured import CompressionCost, Measured, Work
 
 OVERHEADS = {
     "message_overhead_seconds": 0.01,
@@ -25,7 +25,7 @@ WORK = Work(1e6, **OVERHEADS)
 HOSTS = (0, 0, 1, 1)
 
 
-def step(name: str | None, workers: int = 4, coding: Coding | None = None, hosts=None) -> float:
+def step(name: str | None, workers: int = 4, coding: CompressionCost | None = None, hosts=None) -> float:
     """Of workers that compute for a second, on links that take no time."""
     cluster = Cluster("1", hosts=hosts)
     rounds = None if name is None else topology.build(name, workers, hosts)
@@ -51,7 +51,7 @@ def test_gradients_have_an_overhead_of_their_own():
 
 
 def test_codes_are_messages_and_shorter():
-    assert step("complete", coding=Coding(0.25)) == pytest.approx(1 + 0.02 * 3 * 0.25)
+    assert step("complete", coding=CompressionCost(0.25)) == pytest.approx(1 + 0.02 * 3 * 0.25)
 
 
 def test_exchanges_by_shards_are_collectives():
@@ -70,10 +70,10 @@ def test_the_overhead_of_a_variant_brings_its_own_prediction_to_what_was_measure
         ("ring", "fanout_overhead_seconds", 2.0),
         ("complete", "collective_overhead_seconds", 1.5),
     ):
-        seconds, by = predicted(there, name)
+        seconds, by = predict_without_overhead(there, name)
         assert by == pytest.approx(copies)
         work = replace(there.work, **{overhead: 0.2 / by})
-        again, _ = predicted(replace(there, work=work), name)
+        again, _ = predict_without_overhead(replace(there, work=work), name)
         assert again == pytest.approx(seconds + 0.2)
 
 
@@ -89,7 +89,7 @@ def test_files_with_the_former_names_are_read(tmp_path: Path):
     there = Measured(4, Cluster("1", contention=1.3), WORK)
     files.write(tmp_path / "cluster.json", there)
     text = (tmp_path / "cluster.json").read_text(encoding="utf-8")
-    for old, new in files.FORMER.items():
+    for old, new in files.RENAMED_KEYS.items():
         assert f'"{new}"' in text
         text = text.replace(f'"{new}"', f'"{old}"')
     (tmp_path / "cluster.json").write_text(text, encoding="utf-8")

@@ -19,11 +19,11 @@ from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing import choose, plan
 from hf_decentral.timing.assumed import Figures, assumed
-from hf_decentral.timing.candidates import candidates
-from hf_decentral.timing.iteration import Method, timing
+from hf_decentral.timing.candidates import list_candidates
+from hf_decentral.timing.iteration import Method, simulate_timing
 from hf_decentral.timing.measured import read, write
-from hf_decentral.timing.planning import CURVES, WORTH, Recommendation, launch_file, scaling
-from hf_decentral.timing.predict import seconds
+from hf_decentral.timing.planning import SCALING_TOPOLOGIES, WORTH, Recommendation, launch_file, scaling
+from hf_decentral.timing.predict import predict_step_time
 from tests.timing.clusters import CODINGS, GPT2, cluster
 
 
@@ -92,7 +92,7 @@ def test_all_reduce_has_the_buckets_that_hide_it_best():
     planned = plan(cluster(link="5gbit"), averagings=["plain", "bf16"])
     base, advice = rows(planned)["allreduce", "plain"], planned.recommendation
     assert base.ddp_bucket_mb == 1
-    assert base.step_seconds < timing(cluster(link="5gbit"), Method()).step_seconds
+    assert base.step_seconds < simulate_timing(cluster(link="5gbit"), Method()).step_seconds
     assert "(--topology allreduce --ddp_bucket_cap_mb 1): the best other" in advice.why
     assert rows(plan(cluster(link="400gbit")))["allreduce", "plain"].ddp_bucket_mb is None
 
@@ -255,7 +255,7 @@ def test_choose_what_goes_with_an_order_and_a_delay():
     tracking = choose(cluster(), topologies=["ring"], averagings=["gradient_tracking"], order="atc")
     assert (tracking.topology, tracking.codec) == ("ring", "gradient_tracking")
     assert choose(cluster(), delay=3).topology.startswith("every(4, ")
-    for candidate in candidates(cluster(), delay=2)[0]:
+    for candidate in list_candidates(cluster(), delay=2)[0]:
         assert (candidate.order, candidate.late_by) == ("awc", 0 if candidate.rounds is None else 1)
 
 
@@ -263,8 +263,8 @@ def test_an_order_that_hides_nothing_takes_longer_and_a_delay_hides_more():
     """A mean of 20 MB takes 0.48 s at 500 Mbit/s, where a step computes for 0.25 s."""
 
     def took(order: str, delay: int) -> float:
-        result, _ = candidates(cluster(link="500mbit"), ["every(2, complete)"], ["plain"], order, delay)
-        return seconds(cluster(link="500mbit"), result[-1])
+        result, _ = list_candidates(cluster(link="500mbit"), ["every(2, complete)"], ["plain"], order, delay)
+        return predict_step_time(cluster(link="500mbit"), result[-1])
 
     assert took("atc", 0) == pytest.approx((2 * 0.25 + 0.48) / 2, rel=0.05)
     assert took("awc", 1) == pytest.approx((0.25 + 0.48) / 2, rel=0.05)
@@ -301,7 +301,7 @@ def test_half_precision_parameters_gain_nothing_by_bf16():
 def test_hosts_double():
     points = scaling(cluster(hosts=3, each=2), most=64)
     assert sorted({point.workers for point in points}) == [2, 4, 8, 16, 32, 64]
-    assert {point.topology for point in points} == {"allreduce", *CURVES}
+    assert {point.topology for point in points} == {"allreduce", *SCALING_TOPOLOGIES}
     assert all(0 < point.efficiency <= 1.0001 for point in points)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.prices import checked, read, steps_to_same_loss
+from hf_decentral.timing.prices import get_step_ratio, read, validate_step_ratios
 
 
 def test_the_most_specific_name_counts():
@@ -29,12 +29,12 @@ def test_the_most_specific_name_counts():
         ("allreduce", "int4"): 1.01,
         ("allreduce", "plain"): 1.0,
     }
-    assert {row: steps_to_same_loss(*row, checked(own)) for row in expected} == expected
+    assert {row: get_step_ratio(*row, validate_step_ratios(own)) for row in expected} == expected
 
 
 def test_without_own_numbers_those_that_were_measured_count():
     usual = {
-        row: steps_to_same_loss(*row)
+        row: get_step_ratio(*row)
         for row in (("allreduce", "int4"), ("aer", "int4"), ("every(4, aer)", "bf16"))
     }
     assert list(usual.values()) == [1.0, 1.3, 1.4]

@@ -9,22 +9,22 @@ import pytest
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.measured import Probed, Row, collective
+from hf_decentral.timing.measured import MessageTiming, ProbeResult, estimate_collective_factor
 from hf_decentral.timing.probe import (
-    FEWEST_REPEATS,
     LARGE_BYTES,
-    LEAST_BYTES,
-    MOST_BYTES,
-    Part,
-    Probe,
-    crossing,
-    exchanges,
-    fanout,
-    first_workers,
-    inside,
-    naming,
-    one_way,
-    probe,
+    MAX_MESSAGE_BYTES,
+    MIN_RATE_BYTES,
+    MIN_REPEATS,
+    LinkProbe,
+    Peers,
+    get_first_workers,
+    make_cross_host_pattern,
+    make_fanout_pattern,
+    make_intra_host_patterns,
+    make_one_way_pattern,
+    make_pairwise_patterns,
+    probe_links,
+    translate_connection_errors,
 )
 from tests.processes import outcomes, run
 from tests.timing.networks import Network
@@ -34,33 +34,38 @@ from tests.timing.networks import Network
 def test_in_pairs_every_member_meets_two_others(count: int):
     members = list(range(count))
     met: dict[int, set[int]] = {me: set() for me in members}
-    for pattern in exchanges(members):
+    for pattern in make_pairwise_patterns(members):
         assert len(pattern) == count - count % 2
         for me, part in pattern.items():
-            assert part.to == part.hears and pattern[part.to[0]].to == (me,)
+            assert part.to == part.sources and pattern[part.to[0]].to == (me,)
             met[me].update(part.to)
     assert all(len(others) >= 2 for others in met.values())
 
 
 def test_two_members_have_one_exchange_and_one_has_none():
-    assert exchanges([3, 9]) == [{3: Part((9,), (9,)), 9: Part((3,), (3,))}]
-    assert exchanges([3]) == []
+    assert make_pairwise_patterns([3, 9]) == [{3: Peers((9,), (9,)), 9: Peers((3,), (3,))}]
+    assert make_pairwise_patterns([3]) == []
 
 
 def test_hosts_talk_through_their_first_workers_or_all_and_all_workers_inside():
     hosts = (0, 0, 1, 1, 1, 5)
-    assert first_workers(hosts) == [0, 2, 5]
-    first, second, third = inside(hosts)
-    assert first[0] == Part((1,), (1,)) and sorted(first) == [0, 1, 2, 3]
+    assert get_first_workers(hosts) == [0, 2, 5]
+    first, second, third = make_intra_host_patterns(hosts)
+    assert first[0] == Peers((1,), (1,)) and sorted(first) == [0, 1, 2, 3]
     assert sorted(second) == [3, 4] and sorted(third) == [2, 4]
-    assert inside((0, 1, 2)) == []
-    everybody = crossing((0, 0, 1, 1, 1))
-    assert everybody == {0: Part((2,), (2,)), 2: Part((0,), (0,)), 1: Part((3,), (3,)), 3: Part((1,), (1,))}
-    assert crossing((0, 0)) == {}
+    assert make_intra_host_patterns((0, 1, 2)) == []
+    everybody = make_cross_host_pattern((0, 0, 1, 1, 1))
+    assert everybody == {
+        0: Peers((2,), (2,)),
+        2: Peers((0,), (0,)),
+        1: Peers((3,), (3,)),
+        3: Peers((1,), (1,)),
+    }
+    assert make_cross_host_pattern((0, 0)) == {}
 
 
 def test_in_one_direction_an_odd_one_waits():
-    assert one_way([4, 6, 8]) == {4: Part((6,), ()), 6: Part((), (4,))}
+    assert make_one_way_pattern([4, 6, 8]) == {4: Peers((6,), ()), 6: Peers((), (4,))}
 
 
 @pytest.mark.parametrize(
@@ -74,25 +79,25 @@ def test_in_one_direction_an_odd_one_waits():
     ids=["hosts", "first workers", "one host", "two hosts"],
 )
 def test_each_exchanges_with_two_others_at_once(hosts: tuple[int, ...], members: list[int]):
-    pattern = fanout(hosts)
+    pattern = make_fanout_pattern(hosts)
     assert sorted(pattern) == members
     for me, part in pattern.items():
-        assert part.to == part.hears and len({me, *part.to}) == 3
-        assert all(me in pattern[peer].hears for peer in part.to)
+        assert part.to == part.sources and len({me, *part.to}) == 3
+        assert all(me in pattern[peer].sources for peer in part.to)
 
 
 @pytest.mark.parametrize("hosts", [(0, 1), (0, 0, 1), (0, 0), (0, 0, 1, 1)])
 def test_too_few_workers_crowd_nothing(hosts: tuple[int, ...]):
-    assert fanout(hosts) == {}
+    assert make_fanout_pattern(hosts) == {}
 
 
 LARGEST = 5_000_000
 
 
-def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[Probed, list[str], float]:
+def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[ProbeResult, list[str], float]:
     messages: list[str] = []
     began = time.perf_counter()
-    result = probe(hosts, largest_bytes=LARGEST, seconds=seconds, progress=messages.append)
+    result = probe_links(hosts, largest_bytes=LARGEST, seconds=seconds, progress=messages.append)
     return result, messages, time.perf_counter() - began
 
 
@@ -108,7 +113,7 @@ def test_all_workers_find_the_same(hosts: tuple[int, ...]):
     assert result.between.rows[-1].seconds > result.between.rows[0].seconds
     assert (result.inside is None) == (len(set(hosts)) == len(hosts))
     assert LARGEST // 4 <= result.reduced[-1].bytes <= LARGEST  # smaller where the time would not do
-    assert all(item.repeats >= FEWEST_REPEATS for item in (*result.between.rows, *result.reduced))
+    assert all(item.repeats >= MIN_REPEATS for item in (*result.between.rows, *result.reduced))
     assert result.cluster.hosts == hosts and result.cluster.link.endswith("mbit")
     assert {"links between hosts", "one way", "all-reduce"} <= set(output)
 
@@ -116,12 +121,12 @@ def test_all_workers_find_the_same(hosts: tuple[int, ...]):
 def test_one_host_has_links_inside_and_little_time_is_kept_to():
     result, _, _ = run(2, probed, (3, 3), 0.01)[0]
     assert result.between is None and result.inside is not None and not result.half_duplex
-    assert result.inside.rows[-1].bytes >= LEAST_BYTES
+    assert result.inside.rows[-1].bytes >= MIN_RATE_BYTES
     assert result.cluster.link == "none" and result.cluster.inside != "none"
 
 
 def test_one_worker_has_no_links_and_needs_no_group():
-    assert probe([0], largest_bytes=LARGEST, seconds=1.0) == Probed((0,))
+    assert probe_links([0], largest_bytes=LARGEST, seconds=1.0) == ProbeResult((0,))
 
 
 def leave(rank: int) -> str:
@@ -133,7 +138,7 @@ def leave(rank: int) -> str:
             os._exit(3)
 
     try:
-        probe((0, 1, 2), largest_bytes=LARGEST, seconds=2.0, progress=progress)
+        probe_links((0, 1, 2), largest_bytes=LARGEST, seconds=2.0, progress=progress)
     except Exception as error:
         return f"{type(error).__name__}: {error}"
     return ""
@@ -147,8 +152,8 @@ def test_a_killed_worker_is_named():
 
 def wrong_hosts(rank: int) -> str:
     with pytest.raises(SettingsError) as caught:
-        probe((0, 1, 2), largest_bytes=LARGEST, seconds=1.0)
-    with pytest.raises(RuntimeError, match="of the user"), naming():
+        probe_links((0, 1, 2), largest_bytes=LARGEST, seconds=1.0)
+    with pytest.raises(RuntimeError, match="of the user"), translate_connection_errors():
         raise RuntimeError("of the user")
     return str(caught.value)
 
@@ -160,10 +165,12 @@ def test_hosts_of_other_workers_are_refused():
 def test_the_factor_of_an_all_reduce():
     cluster = Cluster(link="80mbit", latency=1e-3, hosts=(0, 1, 2, 3))
     # 6 phases of a millisecond and of a quarter of the bytes at 10 MB/s, twice as long as that.
-    rows = [Row(size, 6 * (1e-3 + 2 * size / 4 / 1e7), 0, 0, 3) for size in (1000, 10**6, 10**7)]
-    assert collective(cluster, 4, rows) == pytest.approx(2.0)
-    assert collective(cluster, 4, [Row(1000, 1e-4, 0, 0, 3)]) > 0  # faster than its latency, by luck
-    assert collective(cluster, 4, []) == 1.0
+    rows = [MessageTiming(size, 6 * (1e-3 + 2 * size / 4 / 1e7), 0, 0, 3) for size in (1000, 10**6, 10**7)]
+    assert estimate_collective_factor(cluster, 4, rows) == pytest.approx(2.0)
+    assert (
+        estimate_collective_factor(cluster, 4, [MessageTiming(1000, 1e-4, 0, 0, 3)]) > 0
+    )  # faster than its latency, by luck
+    assert estimate_collective_factor(cluster, 4, []) == 1.0
 
 
 FOUR, EIGHT = (0, 1, 2, 3), (0, 0, 0, 0, 1, 1, 1, 1)
@@ -186,7 +193,7 @@ FOUR, EIGHT = (0, 1, 2, 3), (0, 0, 0, 0, 1, 1, 1, 1)
     ids=lambda each: f"{each.hosts}, {each.card}" if isinstance(each, Network) else None,
 )
 def test_what_is_known_of_a_network_is_found(network: Network, expected: dict[str, float]):
-    result = Probe(network.hosts, network, 8_000_000, lambda what: None).run(5.0).cluster
+    result = LinkProbe(network.hosts, network, 8_000_000, lambda what: None).run(5.0).cluster
     rates = {
         name: f"{expected.pop(name):.6f}mbit" if name in expected else "none" for name in ("link", "inside")
     }
@@ -201,26 +208,26 @@ def test_what_is_known_of_a_network_is_found(network: Network, expected: dict[st
 @pytest.mark.parametrize("seconds", [5.0, 15.0])
 def test_no_model_is_so_large_that_it_takes_longer_than_it_may(megabits: int, seconds: float):
     network = Network((0, 0, 1, 1, 2, 2, 3, 3), megabits * 1e6)
-    results = Probe(network.hosts, network, MOST_BYTES, lambda what: None).run(seconds)
+    results = LinkProbe(network.hosts, network, MAX_MESSAGE_BYTES, lambda what: None).run(seconds)
     assert network.elapsed < 1.15 * seconds
     assert float(results.cluster.link.removesuffix("mbit")) == pytest.approx(megabits, rel=0.01)
 
 
 def test_a_burst_that_passes_unshaped_is_no_rate():
     network = Network((0, 1), 2e8, burst=128 * 1024, noise=0.02)
-    results = Probe(network.hosts, network, LARGE_BYTES, lambda what: None).run(2.0)
+    results = LinkProbe(network.hosts, network, LARGE_BYTES, lambda what: None).run(2.0)
     assert float(results.cluster.link.removesuffix("mbit")) == pytest.approx(200, rel=0.05)
 
 
 @pytest.mark.parametrize("began", [0.0, 0.1, 0.3, 0.5, 0.7, 0.9])
 def test_what_disturbs_the_links_for_a_moment_changes_no_rate(began: float):
     network = Network((0, 1), 2e8, disturbed=(began, began + 0.25))
-    result = Probe(network.hosts, network, LARGE_BYTES, lambda what: None).run(2.0).cluster
+    result = LinkProbe(network.hosts, network, LARGE_BYTES, lambda what: None).run(2.0).cluster
     assert float(result.link.removesuffix("mbit")) == pytest.approx(200, rel=0.02) and not result.half_duplex
 
 
 def test_the_time_in_which_workers_first_connect_is_not_taken_from_the_messages():
     network = Network(FOUR, 1e11, joining=0.5)
-    results = Probe(network.hosts, network, MOST_BYTES, lambda what: None).run(0.5)
-    assert results.between is not None and results.between.rows[-1].bytes == MOST_BYTES
+    results = LinkProbe(network.hosts, network, MAX_MESSAGE_BYTES, lambda what: None).run(0.5)
+    assert results.between is not None and results.between.rows[-1].bytes == MAX_MESSAGE_BYTES
     assert float(results.cluster.link.removesuffix("mbit")) == pytest.approx(1e5, rel=0.01)

@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import nn
 
-from hf_decentral.bench.models import Emulated
+from hf_decentral.bench.models import EmulatedModel
 from hf_decentral.engine import decentralize
-from hf_decentral.timing.timers import MOST_RECORDS, Record, StepTimer, summary
+from hf_decentral.timing.timers import MAX_RECORDS, StepRecord, StepTimer, summarize_steps
 
 
 def loop(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, passes: int = 1) -> None:
@@ -22,8 +22,8 @@ def loop(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, passes:
         optimizer.zero_grad()
 
 
-def emulated(seconds: float = 0.048) -> Emulated:
-    return Emulated(seconds, 16 * 64 * 10)
+def emulated(seconds: float = 0.048) -> EmulatedModel:
+    return EmulatedModel(seconds, 16 * 64 * 10)
 
 
 def hooks_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
@@ -56,7 +56,7 @@ def test_the_parts_of_a_step(gossips: bool):
         ready = list(item.ready_seconds)
         assert ready == sorted(ready, reverse=True) and len(ready) == 16
         assert ready[-1] >= item.forward_seconds + 0.002 and ready[0] <= item.compute_seconds
-    steps = timer.steps()
+    steps = timer.summarize()
     assert steps.parameter_bytes == 4 * 16 * 64 * 10
     shares = [record.forward_seconds / record.compute_seconds for record in records]
     assert min(shares) <= steps.forward_share <= max(shares)
@@ -87,7 +87,7 @@ def test_without_a_model_forward_is_not_known_and_other_optimizers_do_not_count(
     other(torch.ones(2)).sum().backward()
     stranger.step()
     assert len(timer.records) == 1 and timer.records[0].forward_seconds is None
-    assert timer.steps().forward_share is None
+    assert timer.summarize().forward_share is None
 
 
 def test_a_step_with_an_evaluation_and_what_was_before_clear_are_left_out():
@@ -139,7 +139,7 @@ def test_frozen_and_unused_parameters():
     assert all(
         len(record.ready_seconds) == 16 and math.isnan(record.ready_seconds[-1]) for record in timer.records
     )
-    steps = timer.steps()
+    steps = timer.summarize()
     assert len(steps.ready) == 15 and steps.parameter_bytes == 15 * 4 * 640 + 12
 
 
@@ -147,18 +147,18 @@ def test_old_steps_are_forgotten():
     layer = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(layer.parameters(), lr=0.0)
     timer = StepTimer(optimizer)
-    for _ in range(MOST_RECORDS + 10):
+    for _ in range(MAX_RECORDS + 10):
         optimizer.step()
-    assert len(timer.records) == MOST_RECORDS
+    assert len(timer.records) == MAX_RECORDS
 
 
 def test_a_summary_takes_medians():
-    records = [Record(2.0, 1.0, [2.0, math.nan], 0.1), Record(4.0, 1.0, [3.0, math.nan], 0.2)]
-    steps = summary(records, [8, 4])
+    records = [StepRecord(2.0, 1.0, [2.0, math.nan], 0.1), StepRecord(4.0, 1.0, [3.0, math.nan], 0.2)]
+    steps = summarize_steps(records, [8, 4])
     assert steps.compute_seconds == (2.0, 4.0) and steps.local_seconds == (0.1, 0.2)
     assert steps.forward_share == pytest.approx(0.375)
     assert steps.ready == ((pytest.approx(0.875), 8),) and steps.parameter_bytes == 12
-    assert summary([], [8]).compute_seconds == ()
+    assert summarize_steps([], [8]).compute_seconds == ()
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
@@ -187,4 +187,4 @@ def test_on_a_gpu_the_stream_is_timed():
 def test_the_dtype_is_that_of_most_bytes():
     model = nn.Sequential(nn.Linear(8, 8, dtype=torch.bfloat16), nn.Linear(8, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    assert StepTimer(optimizer).steps().dtype == torch.bfloat16  # 144 bytes against 36
+    assert StepTimer(optimizer).summarize().dtype == torch.bfloat16  # 144 bytes against 36

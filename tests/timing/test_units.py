@@ -77,7 +77,7 @@ def test_implausible_links_are_asked_back(text, meant):
     ("bits", "text"), [(25e9, "25gbit"), (2e12, "2000gbit"), (5e7, "50mbit"), (None, "none")]
 )
 def test_shown(bits, text):
-    assert units.shown(bits) == text
+    assert units.format_rate(bits) == text
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ class _Network(Namespaces):
         return f"/run/netns/{self._name}n{host}"
 
     def connect(self, host: int, connected: bool) -> None:
-        """Off the bridge, the link stays up and its packets vanish."""
+        """Attach a host to the bridge or detach it; detached, its link stays up but drops all packets."""
         bridge = ["master", f"{self._name}b"] if connected else ["nomaster"]
         self._at_bridge("ip", "link", "set", f"{self._name}p{host}", *bridge)
 
@@ -60,19 +60,19 @@ class Cluster:
             stack.enter_context(self._network)
         self.processes: dict[int | str, Any] = {}
         stack.callback(self._kill_all)
-        self._coordinator = f"{self._address(LIGHTHOUSE)}:0"
+        self._coordinator = f"{self._get_address(LIGHTHOUSE)}:0"
 
     def _kill_all(self) -> None:
         for target in list(self.processes):
             self.signal(target, signal.SIGKILL)
 
-    def _index(self, target: int | str) -> int:
+    def _get_host_index(self, target: int | str) -> int:
         return target if isinstance(target, int) else self._drill.hosts
 
-    def _address(self, target: int | str) -> str:
-        return self._network.address(self._index(target)) if self._network else "127.0.0.1"
+    def _get_address(self, target: int | str) -> str:
+        return self._network.address(self._get_host_index(target)) if self._network else "127.0.0.1"
 
-    def log(self, target: int | str) -> Path:
+    def get_log_path(self, target: int | str) -> Path:
         """Return the file with the output of a host."""
         return self._folder / f"{target}.log"
 
@@ -80,24 +80,34 @@ class Cluster:
         """Start a host, or the coordinator at the address that it had."""
         if isinstance(target, int):
             self._fork(
-                target, _host, self._drill, target, self._coordinator, self._address(target), self._folder
+                target,
+                _run_host,
+                self._drill,
+                target,
+                self._coordinator,
+                self._get_address(target),
+                self._folder,
             )
             return
         here, there = self._context.Pipe()
         with here:
             with there:
-                self._fork(target, _coordinate, self._drill, self._coordinator, there)
+                self._fork(target, _run_coordinator, self._drill, self._coordinator, there)
             try:
                 self._coordinator = here.recv_bytes().decode()
             except EOFError:
                 self.processes[target].join()
                 raise LaunchError(
-                    "the lighthouse did not start", "a drill needs one", self.log(target).read_text().strip()
+                    "the lighthouse did not start",
+                    "a drill needs one",
+                    self.get_log_path(target).read_text().strip(),
                 ) from None
 
     def _fork(self, target: int | str, *call: Any) -> None:
-        namespace = self._network.path(self._index(target)) if self._network else ""
-        process = self._context.Process(target=_isolated, args=(namespace, self.log(target), *call))
+        namespace = self._network.path(self._get_host_index(target)) if self._network else ""
+        process = self._context.Process(
+            target=_run_isolated, args=(namespace, self.get_log_path(target), *call)
+        )
         process.start()
         self.processes[target] = process
 
@@ -114,10 +124,10 @@ class Cluster:
     def connect(self, target: int | str, connected: bool) -> None:
         """Cut or restore a host's link."""
         if self._network is not None:
-            self._network.connect(self._index(target), connected)
+            self._network.connect(self._get_host_index(target), connected)
 
 
-def _isolated(namespace: str, log: Path, main: Callable[..., None], *args: Any) -> None:
+def _run_isolated(namespace: str, log: Path, main: Callable[..., None], *args: Any) -> None:
     os.setsid()
     gc.freeze()  # a full collection of all that was imported would stall the heartbeats
     with log.open("ab") as file:
@@ -139,7 +149,7 @@ def _end_with_parent() -> None:
         os.killpg(os.getpid(), signal.SIGKILL)
 
 
-def _coordinate(drill: Drill, bind: str, answer: Connection) -> None:
+def _run_coordinator(drill: Drill, bind: str, answer: Connection) -> None:
     from hf_decentral.elastic.group import open_store  # the drill itself does without torch
 
     with ExitStack() as stack:
@@ -151,7 +161,7 @@ def _coordinate(drill: Drill, bind: str, answer: Connection) -> None:
         threading.Event().wait()
 
 
-def _host(drill: Drill, slot: int, coordinator: str, address: str, folder: Path) -> None:
+def _run_host(drill: Drill, slot: int, coordinator: str, address: str, folder: Path) -> None:
     """Run ``hf_decentral.run``, under torchrun unless the host is one process with a lighthouse."""
     flags = {name: getattr(drill, name) for name in ("topology", "averaging", "comm_timeout")}
     launcher = ["--rdzv-backend=c10d", "--rdzv-id=drill", f"--local-addr={address}"]

@@ -1,4 +1,4 @@
-"""What a drill trains, and which faults it injects."""
+"""The settings of a fault drill, and its schedule of faults."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MODES = ("lighthouse", "ordinary", "torchrun")
 
 @dataclass(frozen=True)
 class Fault:
-    """Happens ``delay`` seconds after the first host has ``step`` steps behind it."""
+    """A fault that is injected ``delay`` seconds after the first host completes ``step`` steps."""
 
     kind: str
     target: int | str
@@ -31,7 +31,7 @@ class Fault:
 
     @classmethod
     def parse(cls, kind: str, text: str) -> Fault:
-        """Read ``SLOT@STEP``."""
+        """Parse a fault given as ``SLOT@STEP``."""
         target, _, step = text.partition("@")
         names = {"kill": (LIGHTHOUSE, DONOR), "hang": ()}.get(kind, (LIGHTHOUSE,))
         if not step.isdecimal() or not (target.isdecimal() or target in names):
@@ -49,14 +49,16 @@ class Drill:
     topology: str = field(default="allreduce", metadata={"help": "allreduce, ring, ..."})
     averaging: str = field(default="plain", metadata={"help": ", ".join(FORMATS)})
     mode: str = field(default=LIGHTHOUSE, metadata={"help": "or, to compare: ordinary, torchrun (elastic)"})
-    sleep: float = field(default=0.2, metadata={"help": "seconds that stand in for a step's computing"})
-    width: int = field(default=64, metadata={"help": "of the one-layer GPT-2"})
+    sleep: float = field(default=0.2, metadata={"help": "seconds to sleep per step, in place of compute"})
+    width: int = field(default=64, metadata={"help": "width of the one-layer GPT-2"})
     link: str = field(default="", metadata={"help": "rate of each host's link, such as 200mbit (needs root)"})
     latency: float = field(default=0.0, metadata={"help": "seconds between hosts, one way (needs root)"})
     comm_timeout: float = field(default=5.0, metadata={"help": "seconds until a silent host is dropped"})
-    heartbeat_timeout: float = field(default=1.0, metadata={"help": "of the lighthouse, in seconds"})
+    heartbeat_timeout: float = field(
+        default=1.0, metadata={"help": "the lighthouse's heartbeat timeout, in seconds"}
+    )
     random_faults: int = field(default=0, metadata={"help": "number of random faults, each undone later"})
-    seed: int = field(default=0, metadata={"help": "of the weights, the order of the data and the faults"})
+    seed: int = field(default=0, metadata={"help": "seed of the weights, the data order and the faults"})
     faults: list[Fault] = field(default_factory=list)
 
     def schedule(self) -> list[Fault]:
@@ -73,10 +75,12 @@ class Drill:
             if not known or fault.step >= self.steps:
                 expected = f"a slot below {self.hosts} and a step below {self.steps}"
                 raise out_of_range(f"--{fault.kind}", f"{fault.target}@{fault.step}", expected, "correct it")
-        return sorted([*self.faults, *self._random()], key=lambda fault: (fault.step, fault.kind == "join"))
+        return sorted(
+            [*self.faults, *self._draw_random_faults()], key=lambda fault: (fault.step, fault.kind == "join")
+        )
 
-    def _random(self) -> list[Fault]:
-        """The last host is spared, so that it shows whether memory, threads or files grow."""
+    def _draw_random_faults(self) -> list[Fault]:
+        """Draw faults and their recoveries. The last host is spared, so that resource leaks show on it."""
         draw, gap, faults = random.Random(self.seed), self.steps // (self.random_faults + 1), []
         for number in range(1, self.random_faults + 1):
             kind, slot = draw.choice(["kill"] * 4 + ["stop", "hang"]), draw.randrange(self.hosts - 1)

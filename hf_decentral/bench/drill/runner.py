@@ -1,4 +1,4 @@
-"""Runs a drill: follows the hosts' steps, and injects each fault at its step."""
+"""Run a drill: follow the hosts' steps, and inject each fault at its step."""
 
 from __future__ import annotations
 
@@ -54,53 +54,57 @@ class _Runner:
         for target in (LIGHTHOUSE, *self._returning):
             self._cluster.start(target)
         self._began = time.monotonic()
-        lines: list[Any] = [listener]
-        while self._live() or (self._step >= 0 and self._faults and self._faults[0].kind == "join"):
-            ready: list[Any] = wait(lines, 0.02)
-            for line in ready:
-                if line is listener:
-                    lines.append(Connection(listener.accept()[0].detach()))
+        connections: list[Any] = [listener]
+        while self._get_live_hosts() or (self._step >= 0 and self._faults and self._faults[0].kind == "join"):
+            ready: list[Any] = wait(connections, 0.02)
+            for connection in ready:
+                if connection is listener:
+                    connections.append(Connection(listener.accept()[0].detach()))
                     continue
                 try:
-                    self._held[line] = self._receive(json.loads(line.recv_bytes()))
+                    self._held[connection] = self._handle_report(json.loads(connection.recv_bytes()))
                 except (EOFError, OSError):
-                    lines.remove(line)
+                    connections.remove(connection)
             while self._faults and self._is_due(self._faults[0]):
-                self._inject(self._faults.pop(0))
-            self._answer()
-            self._reap()
-            if problem := self._stuck():
-                self._record({"event": "failed", "slot": None, "message": problem})
+                self._inject_fault(self._faults.pop(0))
+            self._answer_reports()
+            self._reap_exited_hosts()
+            if problem := self._explain_stall():
+                self._record_event({"event": "failed", "slot": None, "message": problem})
                 return
 
-    def _live(self) -> list[int]:
+    def _get_live_hosts(self) -> list[int]:
         return [slot for slot in self._cluster.processes if isinstance(slot, int) and slot not in self._down]
 
-    def _stuck(self) -> str:
+    def _explain_stall(self) -> str:
         idle = self._now() - self._step_at - self._drill.comm_timeout - self._drill.sleep
-        if idle > 10 and 2 * len(self._live()) <= self._drill.hosts and 0 <= self._step < self._drill.steps:
+        if (
+            idle > 10
+            and 2 * len(self._get_live_hosts()) <= self._drill.hosts
+            and 0 <= self._step < self._drill.steps
+        ):
             return "No majority is left, so training has paused."
         if idle > _HANG_SECONDS:
-            return "\n".join([f"No step for {idle:.0f} s.", *map(self._log_tail, self._live())])
+            return "\n".join([f"No step for {idle:.0f} s.", *map(self._log_tail, self._get_live_hosts())])
         return ""
 
     def _log_tail(self, slot: int) -> str:
-        return self._cluster.log(slot).read_text(errors="replace")[-3000:].strip()
+        return self._cluster.get_log_path(slot).read_text(errors="replace")[-3000:].strip()
 
-    def _record(self, event: Event) -> None:
+    def _record_event(self, event: Event) -> None:
         event["seconds"] = self._now()
         self.events.append(event)
         if event["event"] not in ("step", "trained"):
             self._show(event)
 
-    def _receive(self, event: Event) -> Event:
-        self._record(event)
+    def _handle_report(self, event: Event) -> Event:
+        self._record_event(event)
         if event.get("step", -2) >= self._step - 1 or event["event"] == "group":
             self._returning.discard(event["slot"])
         if event.get("step", -1) > self._step:
             self._step, self._step_at = event["step"], self._now()
         if event["event"] == "sending" and self._down.pop(DONOR, None):
-            self._inject(Fault("kill", event["slot"], self._step))
+            self._inject_fault(Fault("kill", event["slot"], self._step))
         return event
 
     def _is_due(self, fault: Fault) -> bool:
@@ -111,9 +115,9 @@ class _Runner:
             return False
         return (self._step, idle) >= (fault.step, fault.delay)
 
-    def _inject(self, fault: Fault) -> None:
+    def _inject_fault(self, fault: Fault) -> None:
         target, cluster = fault.target, self._cluster
-        self._record({"event": fault.kind, "slot": target, "step": self._step})
+        self._record_event({"event": fault.kind, "slot": target, "step": self._step})
         if fault.kind != "join":
             self._down[target] = fault.kind
             self._returning.discard(target)
@@ -129,18 +133,18 @@ class _Runner:
             if target not in cluster.processes:
                 cluster.start(target)
 
-    def _answer(self) -> None:
-        for line, event in list(self._held.items()):
+    def _answer_reports(self) -> None:
+        for connection, event in list(self._held.items()):
             held = self._now() - event["seconds"]
             late = event["step"] - self._drill.steps + _LAST_STEPS if event["event"] == "step" else -1
             slowed = late >= 0 and self._returning and held < min(2**late / 2, self._drill.comm_timeout / 2)
             if not slowed and self._down.get(event["slot"]) != "hang":
-                self._held.pop(line)["held_seconds"] = round(held, 4)
+                self._held.pop(connection)["held_seconds"] = round(held, 4)
                 with suppress(OSError):
-                    line.send_bytes(b"")
+                    connection.send_bytes(b"")
 
-    def _reap(self) -> None:
-        for slot in self._live():
+    def _reap_exited_hosts(self) -> None:
+        for slot in self._get_live_hosts():
             if (code := self._cluster.processes[slot].exitcode) is None:
                 continue
             del self._cluster.processes[slot]
@@ -148,6 +152,6 @@ class _Runner:
             if code and self._drill.mode == "torchrun" and 0 <= self._step < self._drill.steps:
                 self._cluster.start(slot)  # as a job scheduler would
             elif code:
-                self._record(
+                self._record_event(
                     {"event": "failed", "slot": slot, "message": f"status {code}\n{self._log_tail(slot)}"}
                 )

@@ -1,4 +1,4 @@
-"""The figures of a drill, from its events."""
+"""Compute the summary of a drill from its events."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
         if event["event"] in ("step", "trained"):
             by_step[event["step"]].append(event)
     firsts = [by_step[step][0] for step in sorted(by_step)]
-    durations = [b["seconds"] - a["seconds"] - _slowed(a, by_step[a["step"]]) for a, b in pairwise(firsts)]
+    durations = [
+        b["seconds"] - a["seconds"] - _injected_delay(a, by_step[a["step"]]) for a, b in pairwise(firsts)
+    ]
     typical = statistics.median(durations) if durations else 0.0
     faults = [event for event in events if event["event"] in KINDS and event["slot"] != DONOR]
     pauses = [seconds - typical for seconds in durations[faults[0]["step"] :]] if faults else []
@@ -40,20 +42,20 @@ def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
         "repeated_steps": len(reports) - len(taken),
         "equivalent_steps": round(len(taken) / drill.hosts),
         "replicas_equal": len(states) == len({step for step, _ in states}),
-        "usage": _usage([event["usage"] for event in reports if event["slot"] == drill.hosts - 1]),
+        "usage": _summarize_usage([event["usage"] for event in reports if event["slot"] == drill.hosts - 1]),
         "events": [event for event in events if event["event"] not in ("step", "trained", "finished")],
         "settings": asdict(drill),
     }
 
 
-def _slowed(first: Event, reports: list[Event]) -> float:
+def _injected_delay(first: Event, reports: list[Event]) -> float:
     """Return how long the drill itself held a step back, until it let the first host continue."""
     answered = [event["seconds"] + event["held_seconds"] for event in reports if "held_seconds" in event]
     return float(min(answered, default=first["seconds"]) - first["seconds"])
 
 
-def _usage(samples: list[dict[str, int]]) -> dict[str, list[int]]:
-    """Return the median of each quarter of the run."""
+def _summarize_usage(samples: list[dict[str, int]]) -> dict[str, list[int]]:
+    """Return the median resource usage in each quarter of the run."""
     if not (size := len(samples) // 4):
         return {}
     quarters = [samples[k * size : (k + 1) * size] for k in range(4)]

@@ -20,7 +20,7 @@ _VOCABULARY, _CONTEXT, _ROWS, _HELD_OUT = 256, 16, 20_000, 128
 
 
 class Reporter(transformers.TrainerCallback, logging.Handler):
-    """Waits for the drill's answer to each report, so that faults hit the same step under any load."""
+    """Reports each step to the drill and waits for its answer, so faults hit the same step under any load."""
 
     def __init__(self, folder: str, slot: int, sleep: float) -> None:
         logging.Handler.__init__(self)
@@ -55,7 +55,7 @@ def checksum(tensors: list[Any]) -> int:
     return sum(zlib.crc32(tensor.detach().numpy().tobytes()) for tensor in tensors)
 
 
-def markov_rows(count: int, seed: int) -> Any:
+def make_markov_dataset(count: int, seed: int) -> Any:
     """Return rows in which each token has four possible successors, so the best loss is ln 4."""
     generator = torch.Generator().manual_seed(seed)
     strides = torch.randint(1, 5, (count, _CONTEXT), generator=generator)
@@ -81,10 +81,10 @@ def main(folder: str, slot: int, drill: dict[str, Any]) -> None:
         ddp_timeout=round(drill["comm_timeout"]) if restarts else 120, ddp_find_unused_parameters=False,
     )  # fmt: skip
     model = library.GPT2LMHeadModel(config)
-    trainer = library.Trainer(model, args, train_dataset=markov_rows(_ROWS, 0), callbacks=[reporter])
+    trainer = library.Trainer(model, args, train_dataset=make_markov_dataset(_ROWS, 0), callbacks=[reporter])
     trainer.train(resume_from_checkpoint=restarts and any(output.glob("checkpoint-*/trainer_state.json")))
     reporter.report("trained", step=trainer.state.global_step)
-    loss = trainer.evaluate(markov_rows(_HELD_OUT, 1))["eval_loss"]
+    loss = trainer.evaluate(make_markov_dataset(_HELD_OUT, 1))["eval_loss"]
     trainer.save_model()
     reporter.report(
         "finished", loss=loss, steps=trainer.state.global_step, checksum=checksum(list(model.parameters())),
