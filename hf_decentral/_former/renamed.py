@@ -8,7 +8,10 @@ _STATE = {"load": "load_state_dict", "state": "state_dict"}
 RENAMED: dict[str, dict[str, str]] = {
     "engine.all_reduce": {"CodedAllReduce": "QuantizedAllReduce"},
     "engine.consensus": {"unite_moments": "average_moments"},
-    "engine.step:Gossip": {
+    "engine.handle:Gossip": {
+        "follow": "set_plan",
+        "loading": "before_weights_load",
+        "reloaded": "after_weights_load",
         "away": "suspend",
         "know": "mark_synchronized",
         "load": "load_state_dict",
@@ -30,6 +33,10 @@ RENAMED: dict[str, dict[str, str]] = {
     "simulator.asynchronous:Asynchronous": _STATE,
     "simulator.lockstep:Simulation": _STATE,
     "simulator.pairs:Pairs": _STATE,
+    "timing.cluster:Law": {"at": "quantile", "times": "scaled"},
+    "timing.iteration": {"timing": "simulate_timing"},
+    "timing.links:Links": {"of": "round_costs", "together": "all_reduce_costs"},
+    "timing.measured:Work": {"times": "scaled"},
     "files": {"page": "make_console", "plain": "to_jsonable"},
     "trainer.arguments": {"settle": "resolve_arguments"},
     "transport.memory:Memory": {
