@@ -31,6 +31,8 @@ DEFAULT_POINTS = 50
 """Measurements per run, unless ``record`` is given."""
 
 NAN = ("stop", "skip")
+# Fields of an algorithm: two descriptions, which may be reworded, and the deadline, which the cluster holds.
+_NOT_COMPARED = ("summary", "source", "deadline")
 Times = Mapping[int, float] | None
 
 
@@ -249,8 +251,9 @@ def _describe_run(setup: Setup, steps: int, record: int, cluster: Cluster | None
         "loss": describe_object(problem.loss),
         "samples": problem.samples,
         "data": problem.data_fingerprint,
-        # The deadline is recorded with the cluster.
-        **{f.name: repr(getattr(algorithm, f.name)) for f in fields(algorithm) if f.name != "deadline"},
+        **{
+            f.name: repr(getattr(algorithm, f.name)) for f in fields(algorithm) if f.name not in _NOT_COMPARED
+        },
         "asked topology": topology if isinstance(topology, str) else repr([r.key for r in topology.rounds()]),
         "workers": setup.workers,
         "steps": steps,

@@ -76,6 +76,13 @@ def test_a_finished_run_is_loaded_without_steps(tmp_path: Path):
     assert list(path.parent.iterdir()) == [path]
 
 
+def test_a_reworded_algorithm_keeps_its_checkpoint(tmp_path: Path):
+    algorithm, problem = algorithms.build("dpsgd"), problems.build("quadratic", 8)
+    first = simulate(problem, algorithm, workers=4, steps=2, save=tmp_path / "run")
+    reworded = replace(algorithm, summary="other words", source="another citation")
+    assert simulate(problem, reworded, workers=4, steps=2, save=tmp_path / "run") == first
+
+
 def another_loss(outputs: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
     return (outputs.abs().sum(-1) * weights).mean()
 
