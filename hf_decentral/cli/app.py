@@ -69,7 +69,7 @@ class _PlainHelpFlag:
         return option
 
 
-def _with_plain_help(kind: type[Any]) -> Any:
+def _add_plain_help(kind: type[Any]) -> Any:
     return type(kind.__name__, (_PlainHelpFlag, kind), {})
 
 
@@ -87,7 +87,7 @@ def add_command(app: typer.Typer, name: str, command: type[Any], **settings: Any
     invoke.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     # Unwrap each paragraph: typer wraps it to the terminal's width.
     paragraphs = (" ".join(paragraph.split()) for paragraph in (command.__doc__ or "").split("\n\n"))
-    settings["cls"] = _with_plain_help(settings.get("cls", TyperCommand))
+    settings["cls"] = _add_plain_help(settings.get("cls", TyperCommand))
     app.command(name, help="\n\n".join(paragraphs), **settings)(invoke)
 
 
@@ -121,7 +121,7 @@ def build_app(requested: str = "") -> typer.Typer:
     app = typer.Typer(
         name="hf-decentral",
         help=_HELP,
-        cls=_with_plain_help(TyperGroup),
+        cls=_add_plain_help(TyperGroup),
         no_args_is_help=True,
         context_settings={"token_normalize_func": _normalize_flag},
         add_completion=False,
@@ -138,5 +138,5 @@ def build_app(requested: str = "") -> typer.Typer:
     for command in app.registered_commands:
         command.rich_help_panel = panels[str(command.name)]
     for group in app.registered_groups:
-        group.rich_help_panel, group.cls = panels[str(group.name)], _with_plain_help(TyperGroup)
+        group.rich_help_panel, group.cls = panels[str(group.name)], _add_plain_help(TyperGroup)
     return app

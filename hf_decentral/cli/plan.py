@@ -43,7 +43,7 @@ class Plan(PlanSettings):
     --step-seconds 0.245
 
     The first line says what to launch. Decentralized configurations need more steps for All-Reduce's loss;
-    --prices replaces the measured step ratios by your own.
+    --prices replaces the measured step ratios with your own.
     """
 
     def run(self) -> None:
@@ -103,13 +103,13 @@ def _build_table(plan: PlanResult, samples: bool) -> Table:
         "faster than\nAll-Reduce": lambda row: f"x {row.speedup_over_allreduce:.2f}",
     }
     rows, advice = select_rows(plan), plan.recommendation
-    shown = Table(box=box.SIMPLE, padding=(0, 1, 0, 0), show_edge=False)
-    texts = [text for text in columns.parse_list() if text(rows[0]) is not None]
+    table = Table(box=box.SIMPLE, padding=(0, 1, 0, 0), show_edge=False)
+    texts = [text for text in columns.values() if text(rows[0]) is not None]
     for heading, text in columns.items():
         if text in texts:
             name = text is texts[0]
-            shown.add_column(heading, justify="left" if name else "right", no_wrap=not name, overflow="fold")
+            table.add_column(heading, justify="left" if name else "right", no_wrap=not name, overflow="fold")
     for row in rows:
         style = "bold" if (row.topology, row.codec) == (advice.topology, advice.codec) else None
-        shown.add_row(*(text(row) or "" for text in texts), style=style)
-    return shown
+        table.add_row(*(text(row) or "" for text in texts), style=style)
+    return table

@@ -110,7 +110,10 @@ def get_first_line(error: Exception) -> str:
 
 @contextmanager
 def seed_torch(seed: int) -> Iterator[None]:
-    """Seed torch's CPU generator inside the context, and restore its state afterwards."""
+    """Seed torch inside the context, and restore the CPU generator's state afterwards."""
     with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+        if torch.accelerator.is_available():
+            torch.manual_seed(seed)
+        else:  # much faster: torch.manual_seed records a stack trace for each uninitialized backend
+            torch.default_generator.manual_seed(seed)
         yield

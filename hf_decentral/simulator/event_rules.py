@@ -23,9 +23,8 @@ DELAYS = ("sublinear", "linear", "polynomial")  # how fast the delays of Decayin
 class EventRule(Pairs):
     """An event loop with one-way messages. Tensors in messages are shared, so never modify them."""
 
-    saved_attributes: tuple[
-        str, ...
-    ] = ()  # attributes of a subclass to checkpoint; their names are stored keys
+    # The attributes of a subclass to checkpoint; their names are stored as keys.
+    saved_attributes: tuple[str, ...] = ()
 
     def attach_replicas(
         self, replicas: Replicas, topology: Topology, period: int, layers: Sequence[slice]

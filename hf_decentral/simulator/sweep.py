@@ -191,9 +191,8 @@ class SweepRunner:
         description = {**describe_run(settings, combination), "data": problem.data_fingerprint}
         run = self._store.read(description) if settings.resume else None
         if run or not settings.resume:
-            self._store.delete_checkpoint(
-                description
-            )  # Ctrl-C may have left one after the result was written
+            # Ctrl-C may have left a checkpoint beside a finished run.
+            self._store.delete_checkpoint(description)
         return run or self._store.write(
             description,
             self._simulate_combination(combination, problem, self._store.get_checkpoint_path(description)),

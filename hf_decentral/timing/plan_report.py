@@ -39,12 +39,12 @@ def select_rows(plan: PlanResult) -> list[Prediction]:
     """Select the rows to print: the recommendation, All-Reduce, and the best of each other topology."""
     from hf_decentral.timing.planning import best
 
-    allabels = [(plan.recommendation.topology, plan.recommendation.codec), ("allreduce", "plain")]
-    others = [row for row in plan.rows if (row.topology, row.codec) not in allabels]
+    always = [(plan.recommendation.topology, plan.recommendation.codec), ("allreduce", "plain")]
+    others = [row for row in plan.rows if (row.topology, row.codec) not in always]
     names = dict.fromkeys(row.topology for row in others)
     first = [best([row for row in others if row.topology == name]) for name in names]
     first.sort(key=lambda row: (row.topology != "allreduce", bool(row.mark)))
-    rows = [row for row in plan.rows if (row.topology, row.codec) in allabels]
+    rows = [row for row in plan.rows if (row.topology, row.codec) in always]
     return sorted((rows + first)[:MAX_ROWS], key=lambda row: row.same_loss_seconds)
 
 
@@ -68,12 +68,12 @@ def _suggest_int4(plan: PlanResult) -> list[str]:
     """Suggest int4 All-Reduce if the recommendation needs more steps, a ratio that varies by model."""
     rows, advice = {(row.topology, row.codec): row for row in plan.rows}, plan.recommendation
     safe = rows.get(("allreduce", "int4"))
-    price = rows[advice.topology, advice.codec].steps_to_same_loss
-    if safe is None or price <= safe.steps_to_same_loss:
+    ratio = rows[advice.topology, advice.codec].steps_to_same_loss
+    if safe is None or ratio <= safe.steps_to_same_loss:
         return []
     return [
         f"start with --topology allreduce --averaging int4 (x {safe.speedup_over_allreduce:.2f}), which "
-        f"keeps All-Reduce's loss, and compare: the advice assumes x {price:.3g} steps for your model"
+        f"keeps All-Reduce's loss, and compare: the advice assumes x {ratio:.3g} steps for your model"
     ]
 
 

@@ -52,7 +52,7 @@ def _draw_round(axes: Any, round: Round) -> None:
     axes.scatter(*zip(*places, strict=True), s=90 if few else 8, color="C0", zorder=3)
     if few:
         for i, (x, y) in enumerate(places):
-            axes.format_round(1.18 * x, 1.18 * y, str(i), ha="center", va="center", fontsize=7)
+            axes.text(1.18 * x, 1.18 * y, str(i), ha="center", va="center", fontsize=7)
 
 
 def _find_connections(round: Round, places: list[Point]) -> tuple[list[Segment], list[Segment]]:
