@@ -18,7 +18,7 @@ export TOKENIZERS_PARALLELISM ?= false
 # Hundreds of processes import the package: the first one compiles it for all.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test soak install clean
+.PHONY: demo test types pytest soak install clean
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
@@ -26,8 +26,14 @@ demo: $(BASIC)
 test: install
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(MAKE) --no-print-directory --jobs 2 types pytest
+
+# Side by side, since mypy alone would leave a core idle.
+types: install
 	$(BIN)/mypy
-	$(BIN)/python -m pytest -n $(LANES) --dist worksteal $(ARGS)
+
+pytest: install
+	$(BIN)/python -m pytest -n $(LANES) --dist worksteal --durations 30 $(ARGS)
 
 soak: install
 	$(BIN)/python scripts/fault_drill.py --hosts 5 --steps 2040 --sleep 0.5 --averaging int4 --random_faults 50 \

@@ -1,12 +1,16 @@
-"""What all tests share: a mark for those that start processes, and no skips without need in CI."""
+"""What all tests share: a mark for those that start processes, their order, no needless skips in CI."""
 
 from __future__ import annotations
 
 import dis
+import gc
 import os
 import signal
 import subprocess
+import sys
+from collections.abc import Iterator
 from functools import cache
+from itertools import groupby
 from types import CodeType, FunctionType
 
 import pytest
@@ -51,7 +55,12 @@ def mentioned(code: CodeType) -> set[str]:
 def names(code: CodeType) -> set[str]:
     """The names of its module that a function's code uses, also in the functions inside it."""
     inner = (names(part) for part in code.co_consts if isinstance(part, CodeType))
-    return {step.argval for step in dis.get_instructions(code) if step.opname == "LOAD_GLOBAL"}.union(*inner)
+    found, high = set(), 0
+    for operation, low in zip(code.co_code[::2], code.co_code[1::2], strict=True):  # dis takes seconds
+        if operation == dis.opmap["LOAD_GLOBAL"]:
+            found.add(code.co_names[(high | low) >> (sys.version_info >= (3, 11))])  # bit 0 became a flag
+        high = (high | low) << 8 if operation == dis.EXTENDED_ARG else 0
+    return found.union(*inner)
 
 
 def starts_processes(value: object, seen: set[object]) -> bool:
@@ -80,11 +89,47 @@ def functions(item: pytest.Item) -> list[object]:
     return [getattr(item, "function", None), *(fixture.func for result in fixtures for fixture in result)]
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keep the garbage collector away from the million objects that the imports create."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def order_for_lanes(items: list[pytest.Item], lanes: int) -> list[pytest.Item]:
+    """Return the tests so that each lane starts with files that start processes and ends with quick ones.
+
+    ``--dist worksteal`` gives each lane an equal slice, and idle lanes take the ends of the others'. With
+    quick tests there, no core idles behind a last long launch, and no module's launch is repeated.
+    """
+    slow, quick = [], []
+    for _, group in groupby(items, key=lambda item: item.path):
+        file = list(group)
+        if any(item.get_closest_marker("processes") for item in file):
+            slow.append(file)
+        else:
+            quick += file
+    ordered = []
+    for lane in range(lanes):
+        ordered += [item for file in slow[lane::lanes] for item in file]
+        room = max(0, len(items) * (lane + 1) // lanes - len(ordered))
+        ordered, quick = ordered + quick[:room], quick[room:]
+    return ordered
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
     """Mark the tests that start processes, so that ``-m "not processes"`` leaves the quick ones."""
     for item in items:
         if item.get_closest_marker("processes") or any(map(needs_processes, functions(item))):
             item.add_marker(pytest.mark.processes)
+    yield  # -m and -k select here
+    if hasattr(config, "workerinput"):
+        items[:] = order_for_lanes(items, config.workerinput["workercount"])
 
 
 def needless(reason: str) -> bool:

@@ -7,12 +7,11 @@ returned. The functions stand at the top of a test module, so that a process can
 from __future__ import annotations
 
 import atexit
-import gc
 import io
 import multiprocessing
 import os
+import pickle
 import traceback
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,20 +23,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-_context = multiprocessing.get_context("forkserver")
-# The server imports torch once; each process is then a fork of it and starts in milliseconds.
-_context.set_forkserver_preload(
-    [
-        "torch",
-        "torch.distributed",
-        "torch._dynamo",
-        "hf_decentral.engine",
-        "accelerate",
-        "hf_decentral.trainer",
-        "pytest",
-        "tabulate",  # which torch imports where a process ends
-    ]
-)
+from tests import warm
+
+# As it was before any test ran: Accelerate and the Trainer leave variables behind in this process.
+_ENVIRONMENT = {**os.environ, "HF_HOME": warm.HF_HOME}
 
 
 @dataclass
@@ -56,12 +45,10 @@ def _say(answer: Connection, outcome: Outcome) -> None:
     answer.send_bytes(written.getvalue())
 
 
-def _child(
-    function: Callable[..., Any], rank: int, workers: int, port: int, args: Any, answer: Connection
-) -> None:
-    gc.freeze()  # each search for garbage among all that the server has imported takes half a second
-    for finalizer in weakref.finalize._registry.values():  # type: ignore[attr-defined]
-        finalizer.atexit = False  # to take torch's operators apart takes a tenth of a second
+def _child(file: int) -> None:
+    os.set_inheritable(file, False)
+    answer = Connection(file)
+    function, rank, workers, port, args = answer.recv()
     torch.set_num_threads(1)
     os.environ.update(
         RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(workers), GROUP_RANK="0", GLOO_SOCKET_IFNAME="lo"
@@ -70,24 +57,25 @@ def _child(
     dist.init_process_group("gloo", store=store, rank=rank, world_size=workers, timeout=timedelta(seconds=60))
     try:
         value = function(rank, *args)
-        atexit._run_exitfuncs()  # multiprocessing leaves a process without them; a launched script runs them
+        atexit._run_exitfuncs()  # before the answer, so that a test sees what they did
         _say(answer, Outcome(value))
     except BaseException as error:  # the parent must hear of it whatever it is
         _say(answer, Outcome(error="".join(traceback.format_exception(error))))
+        atexit._clear()  # they may wait for the other workers
         raise SystemExit(1) from None
 
 
 def outcomes(workers: int, function: Callable[..., Any], *args: Any, timeout: float = 120) -> list[Outcome]:
     """How each of the processes ended."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    pipes = [_context.Pipe(duplex=False) for _ in range(workers)]
-    children = [
-        _context.Process(target=_child, args=(function, rank, workers, store.port, args, pipes[rank][1]))
-        for rank in range(workers)
-    ]
-    for child, (_, there) in zip(children, pipes, strict=True):
-        child.start()
-        there.close()
+    pipes = [multiprocessing.Pipe() for _ in range(workers)]
+    children = []
+    for _, there in pipes:
+        with there:
+            code = f"from tests.processes import _child; _child({there.fileno()})"
+            children.append(warm.Fork(code, _ENVIRONMENT, [there.fileno()]))
+    for rank, (here, _) in enumerate(pipes):
+        here.send_bytes(pickle.dumps((function, rank, workers, store.port, args)))
     results = [Outcome() for _ in range(workers)]
     waiting = {here: rank for rank, (here, _) in enumerate(pipes)}
     until = monotonic() + timeout
@@ -97,16 +85,12 @@ def outcomes(workers: int, function: Callable[..., Any], *args: Any, timeout: fl
             break
         for here in ready:
             rank = waiting.pop(here)  # type: ignore[call-overload]
-            with suppress(EOFError):  # killed before it could say anything
+            with suppress(EOFError, ConnectionResetError):  # killed before it could say anything
                 text = here.recv_bytes()  # type: ignore[union-attr]
                 results[rank] = torch.load(io.BytesIO(text), weights_only=False)
     stuck = sorted(waiting.values())
     for child, outcome in zip(children, results, strict=True):
-        child.join(0 if stuck else max(0.1, until - monotonic()))
-        if child.exitcode is None:
-            child.kill()
-            child.join()
-        outcome.exit_code = child.exitcode
+        outcome.exit_code = child.end(0 if stuck else max(0.1, until - monotonic()))
     if stuck:
         raise TimeoutError(f"workers {stuck} of {workers} did not end within {timeout} s")
     return results

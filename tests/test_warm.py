@@ -8,10 +8,13 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
+from tests.conftest import order_for_lanes
+from tests.processes import run
 from tests.scripts.launches import environment
 from tests.warm import PYTHON
 
@@ -72,3 +75,35 @@ def test_a_signal_ends_the_fork(number: signal.Signals) -> None:
         os.kill(process.pid, number)
         assert process.wait(20) == -number
         assert not psutil.wait_procs([fork], timeout=10)[1]
+
+
+def stuck(rank):
+    time.sleep(60 * rank)
+
+
+def test_a_stuck_worker_is_named_and_killed() -> None:
+    before = set(psutil.Process().children())
+    with pytest.raises(TimeoutError, match=r"1\] of 2"):
+        run(2, stuck, timeout=0.5)
+    assert set(psutil.Process().children()) <= before
+
+
+def variable(rank):
+    return os.environ.get("LEFT_BEHIND")
+
+
+def test_workers_do_not_see_what_a_test_left_in_the_environment(monkeypatch) -> None:
+    monkeypatch.setenv("LEFT_BEHIND", "1")
+    assert run(1, variable) == [None]
+
+
+@pytest.mark.parametrize("lanes", [1, 2, 3, 20])
+def test_lanes_get_every_test_once_and_launches_first(lanes: int) -> None:
+    def item(name):
+        return SimpleNamespace(name=name, path=name[0], get_closest_marker=lambda _: name in ("B1", "D2"))
+
+    names = ["a1", "a2", "B1", "B2", "c1", "c2", "D1", "D2"]
+    ordered = [test.name for test in order_for_lanes(list(map(item, names)), lanes)]
+    assert sorted(ordered) == sorted(names)
+    if lanes == 2:
+        assert ordered == ["B1", "B2", "a1", "a2", "D1", "D2", "c1", "c2"]

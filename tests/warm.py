@@ -11,7 +11,7 @@ only, tests/test_readme.py launches with the real Python.
 
 The first to ask starts the server, which ends with the process that imported this module first: pytest, also
 where it has workers of its own. For psutil, a fork and its children are children of the program that was
-started, not of the server.
+started, not of the server. tests/processes.py gets its workers from the same server, through ``Fork``.
 """
 
 from __future__ import annotations
@@ -21,21 +21,24 @@ import builtins
 import ctypes
 import fcntl
 import gc
-import importlib
+import importlib.metadata
 import io
 import marshal
-import multiprocessing
+import multiprocessing.connection
 import os
+import pkgutil
 import runpy
 import select
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 import tempfile
 import threading
 import weakref
 from contextlib import suppress
+from functools import cache
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
@@ -53,9 +56,14 @@ HF_HOME = str(FOLDER / "hf_home")
 """The cache of all launches: what imports read of the environment must not change from test to test."""
 
 MODULES = (
-    "torch._dynamo", "torch.distributed.run", "torch.utils.data", "transformers", "datasets",
-    "accelerate.commands.launch", "hf_decentral.engine", "hf_decentral.trainer", "hf_decentral.run.patches",
-    "hf_decentral.cli", "hf_decentral.plugin", "hf_decentral.text.pretraining", "tabulate",
+    "torch._dynamo", "torch.distributed.run", "torch.distributed.fsdp", "torch.distributed.checkpoint",
+    "torch.utils.data", "transformers.models.gpt2.modeling_gpt2", "datasets", "accelerate.commands.launch",
+    "tabulate", "pytest", "hf_decentral.run.patches", "hf_decentral.cli", "hf_decentral.text.pretraining",
+)  # fmt: skip
+# The package imports the modules of these on demand, which each fork would do again.
+PACKAGES = (
+    "averaging", "checkpoint", "codecs", "engine", "optimizers", "plugin", "timing", "topology", "trainer",
+    "transport",
 )  # fmt: skip
 # Variables that are read while something is imported, but for those that change nothing that a test looks at.
 READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "DATASETS_", "TORCH_", "OMP_", "MKL_", "LD_")
@@ -63,6 +71,7 @@ NO_MATTER = (
     "PYTHONPATH", "PYTHONUNBUFFERED", "HF_HUB_OFFLINE", "TORCH_CPP_LOG_LEVEL",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "HF_DECENTRAL_SAVE_ON_SIGNAL",
 )  # fmt: skip
+ALWAYS = "--always-fork"  # a first word that skips the comparison with a new process
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 
 # Imports nothing that is slow. Signals wait until there is somebody to pass them on to.
@@ -154,6 +163,37 @@ def _prepare() -> None:
     atexit.register(lambda: os.getpid() == owner and shutil.rmtree(FOLDER, ignore_errors=True))
 
 
+class Fork:
+    """``python -c code`` as a fork of the server, without the cost of starting ``PYTHON``.
+
+    The fork gets this process's standard streams and ``files``. It is killed when this process ends.
+    """
+
+    def __init__(self, code: str, environment: dict[str, str], files: list[int]) -> None:
+        if not (FOLDER / "socket").exists():
+            subprocess.run([PYTHON, "-IS", "-c", ""], check=True)  # starts the server
+        self._line = socket.socket(socket.AF_UNIX)
+        self._line.connect(str(FOLDER / "socket"))
+        files = [0, 1, 2, *files]
+        variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items()}
+        request = marshal.dumps((os.getpid(), [ALWAYS, "-c", code], os.getcwd(), variables, files, []))
+        socket.send_fds(self._line, [len(request).to_bytes(8, "little")], files)
+        self._line.sendall(request)
+        self.pid = self._receive()
+
+    def _receive(self) -> int:
+        if not (answer := self._line.recv(8)):
+            raise RuntimeError(f"the server of warm interpreters ended:\n{(FOLDER / 'log').read_text()}")
+        return int.from_bytes(answer, "little", signed=True)
+
+    def end(self, timeout: float) -> int:
+        """Return the exit code; kill the fork if it does not end within ``timeout`` seconds."""
+        with self._line:
+            if not multiprocessing.connection.wait([self._line], timeout):
+                self._line.shutdown(socket.SHUT_WR)  # the server then kills it
+            return self._receive()
+
+
 def _stand_in(process: int) -> int | None:
     """The program that was started where this process runs instead."""
     with suppress(OSError, ValueError):
@@ -182,6 +222,21 @@ def _show_families() -> None:
 # --- the server ---
 
 
+def _preload() -> None:
+    """Import what most forks need, and build the tables that they would each build."""
+    for module in MODULES:
+        importlib.import_module(module)
+    for package in PACKAGES:
+        for module in pkgutil.iter_modules([str(ROOT / "hf_decentral" / package)]):
+            if module.name != "elastic":
+                with suppress(Exception):  # the tests that need a broken module show its error
+                    importlib.import_module(f"hf_decentral.{package}.{module.name}")
+    with suppress(ImportError):  # a thousand regular expressions, for saving or loading any model
+        importlib.import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("gpt2")
+    # Accelerate parses a package's metadata each time it asks whether the package is installed.
+    importlib.metadata.metadata = cache(importlib.metadata.metadata)
+
+
 def _paths(environment: dict[str, str]) -> list[str]:
     """What ``PYTHONPATH`` adds; this project is always there."""
     paths = environment.get("PYTHONPATH", "").split(os.pathsep)
@@ -190,13 +245,15 @@ def _paths(environment: dict[str, str]) -> list[str]:
 
 def _flags(words: list[str]) -> tuple[list[str], list[str]]:
     """The flags of the interpreter that a fork can follow, and what comes after them."""
-    able = ("-u", "-B") if sys.dont_write_bytecode else ("-u",)
+    able = (ALWAYS, "-u", "-B") if sys.dont_write_bytecode else (ALWAYS, "-u")
     first = next((k for k, word in enumerate(words) if word not in able), len(words))
     return words[:first], words[first:]
 
 
 def _as_new(words: list[str], folder: str, environment: dict[str, str]) -> bool:
     """Whether a fork does the same as a new process."""
+    if ALWAYS in words[:1]:
+        return True
     here = dict(os.environ)
     read = {name for name in (*environment, *here) if name.startswith(READ_BY_IMPORTS)}.difference(NO_MATTER)
     if any(environment.get(name) != here.get(name) for name in read) or _paths(environment) != _paths(here):
@@ -356,13 +413,14 @@ def _end(code: Any) -> None:
 
 
 if __name__ == "__main__":
-    for module in MODULES:
-        importlib.import_module(module)
+    gc.disable()  # imports make many objects and little garbage
+    _preload()
     import numpy as np
 
     _show_families()
     gc.collect()
     gc.freeze()  # or the first search for garbage would copy all pages
+    gc.enable()
     for finalizer in weakref.finalize._registry.values():  # type: ignore[attr-defined]
         finalizer.atexit = False  # to take torch's operators apart takes a tenth of a second
     arguments = _become(*_Server(int(sys.argv[1])).serve())
