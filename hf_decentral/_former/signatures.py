@@ -41,7 +41,9 @@ def _add_member(target: str, member: object) -> None:
     _patch(target, lambda _: member)
 
 
-def _adapts(target: str, keywords: str, when: Predicate | None = None) -> Callable[[Function], Function]:
+def _register_adapter(
+    target: str, keywords: str, when: Predicate | None = None
+) -> Callable[[Function], Function]:
     """Route to the decorated adapter the calls that use a former keyword, or for which ``when`` holds."""
     former = frozenset(keywords.split())
 
@@ -68,7 +70,7 @@ def _has_argument_at(position: int, kind: Any = object) -> Predicate:
 
 
 def _rename_arguments(target: str, **new: str) -> None:
-    @_adapts(target, " ".join(new))
+    @_register_adapter(target, " ".join(new))
     def adapter(current: Function, *args: Any, **kwargs: Any) -> Any:
         renamed = {new[old]: kwargs.pop(old) for old in new if old in kwargs}
         return current(*args, **(kwargs | renamed))  # dataclasses.replace passes both names
@@ -106,7 +108,7 @@ def _add_alias(home: str, old: str, new: str) -> None:
 
 for _home, _names in RENAMED.items():
     for _old, _new in _names.items():
-        _add_alias(_home.replace("engine.step", "engine.handle"), _old, _new)
+        _add_alias(_home, _old, _new)
 
 # ---- training ----
 
@@ -122,19 +124,21 @@ _declare_former_keywords("transport.memory:Memory.start", "lane")
 _declare_former_keywords("transport.processes:Processes.start", "lane")
 
 
-@_adapts("engine.attach:decentralize", "early")
+@_register_adapter("engine.attach:decentralize", "early")
 def _adapt_decentralize(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
     if early:
         warnings.warn("early=True has no effect: the update runs in step()", FutureWarning, stacklevel=3)
     return current(*args, **kwargs)
 
 
-@_adapts("errors:DecentralizedError.__init__", "", lambda args, kwargs: len(args) < 3 and not kwargs)
+@_register_adapter(
+    "errors:DecentralizedError.__init__", "", lambda args, kwargs: len(args) < 3 and not kwargs
+)
 def _adapt_error(init: Function, self: Exception, *text: object) -> None:
     self.args = text
 
 
-@_adapts("errors:PeerLost.__init__", "text", lambda args, kwargs: len(args) + len(kwargs) == 4)
+@_register_adapter("errors:PeerLost.__init__", "text", lambda args, kwargs: len(args) + len(kwargs) == 4)
 def _adapt_peer_lost(init: Function, self: Any, text: str, workers: tuple[int, ...], round: int) -> None:
     self.args, self.workers, self.round = (text,), workers, round
 
@@ -157,7 +161,7 @@ def _keep_sent_copy(exchange: Function, land: Function) -> tuple[Function, Funct
     return begin, lambda x, arrived, state: land(x, arrived, sent.pop(id(state), arrived), state)
 
 
-@_adapts(
+@_register_adapter(
     "averaging.base:Averaging.__init__",
     "orders whole mutual push check_topology check_optimizer",
     lambda args, kwargs: _has_argument_at(3, bool)(args, kwargs) or _takes_sent(kwargs.get("land")),
@@ -194,14 +198,14 @@ def _cast_defaults(defaults: Sequence[Any], whole: Sequence[bool]) -> tuple[Any,
     return tuple(kinds.get(k, float)(x) if isinstance(x, int | float) else x for k, x in enumerate(defaults))
 
 
-@_adapts("names:Row.__init__", "make whole", _has_argument_at(4))
+@_register_adapter("names:Row.__init__", "make whole", _has_argument_at(4))
 def _adapt_averaging_entry(
     init: Function, self: Any, make: Function, summary: str, defaults: Any = (), whole: Any = ()
 ) -> None:
     init(self, make, summary, _cast_defaults(defaults, whole))
 
 
-@_adapts("codecs:Row.__init__", "make whole", _has_argument_at(2, Callable))
+@_register_adapter("codecs:Row.__init__", "make whole", _has_argument_at(2, Callable))
 def _adapt_codec_row(
     init: Function,
     self: Any,
@@ -213,19 +217,19 @@ def _adapt_codec_row(
     init(self, lambda *numbers: make(False, *numbers), "", _cast_defaults(defaults, whole), gamma)
 
 
-@_adapts("codecs.base:Codec.__init__", "spreads", _has_argument_at(1))
+@_register_adapter("codecs.base:Codec.__init__", "spreads", _has_argument_at(1))
 def _adapt_codec(init: Function, self: Any, spreads: bool = False) -> None:
     init(self)
     self.spreads = spreads
 
 
-@_adapts("codecs.blockwise:Blockwise.__init__", "spreads", _has_argument_at(2, bool))
+@_register_adapter("codecs.blockwise:Blockwise.__init__", "spreads", _has_argument_at(2, bool))
 def _adapt_blockwise(init: Function, self: Any, bits: int, spreads: bool = False) -> None:
     init(self, bits)
     self.spreads = spreads
 
 
-@_adapts("codecs.half:Half.__init__", "spreads", _has_argument_at(2, bool))
+@_register_adapter("codecs.half:Half.__init__", "spreads", _has_argument_at(2, bool))
 def _adapt_half(init: Function, self: Any, dtype: Any, spreads: bool = False) -> None:
     init(self, dtype)
     self.spreads = spreads
@@ -237,7 +241,7 @@ _add_member(
 )
 
 
-@_adapts("topology:Entry.__init__", "make", _has_argument_at(3, bool))
+@_register_adapter("topology:Entry.__init__", "make", _has_argument_at(3, bool))
 def _adapt_topology_entry(
     init: Function, self: Any, make: Function, summary: str, exact: bool = False,
     serves: Function = lambda _: True, defaults: Any = (), drawn: bool = False,
@@ -245,7 +249,7 @@ def _adapt_topology_entry(
     init(self, make, summary, defaults, exact=exact, serves=serves, drawn=drawn)
 
 
-@_adapts("topology.base:Topology.__init__", "", _has_argument_at(6, tuple | None))
+@_register_adapter("topology.base:Topology.__init__", "", _has_argument_at(6, tuple | None))
 def _adapt_topology(
     init: Function, self: Any, name: str, workers: int, period: int | None, at: Function, phases: Any = (),
     hosts: Any = None, least: float = 0.0, push: bool = False,

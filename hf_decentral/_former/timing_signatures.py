@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from hf_decentral._former.signatures import Function, _adapts, _add_member, _has_argument_at, _rename_fields
+from hf_decentral._former.signatures import (
+    Function,
+    _add_member,
+    _has_argument_at,
+    _register_adapter,
+    _rename_fields,
+)
 
 _rename_fields("timing.cluster:Cluster", crowding="contention")
 _rename_fields(
@@ -17,18 +23,20 @@ _rename_fields(
 _add_member("simulator.pairs:Pairs.workers", property(lambda self: len(self.steps)))
 
 
-@_adapts("timing.measured:Measured.stretched", "wire")
+@_register_adapter("timing.measured:Measured.stretched", "wire")
 def _adapt_stretched(current: Function, self: Any, compute: float = 1.0, wire: float = 1.0) -> Any:
     return current(self, compute, link=wire, inside=wire)
 
 
-@_adapts("simulator.pairs:Replicas.__init__", "", lambda args, kwargs: len(args) == 1 and not kwargs)
+@_register_adapter(
+    "simulator.pairs:Replicas.__init__", "", lambda args, kwargs: len(args) == 1 and not kwargs
+)
 def _adapt_replicas(init: Function, self: Any) -> None:
     """Accept a call without arguments: the released class was a protocol, whose subclasses keep their own
     state."""
 
 
-@_adapts("simulator.pairs:Pairs.__init__", "split", _has_argument_at(5, bool))
+@_register_adapter("simulator.pairs:Pairs.__init__", "split", _has_argument_at(5, bool))
 def _adapt_pairs(
     init: Function, self: Any, cluster: Any, neighbours: Any, seed: int = 0, message_bytes: float = 0.0,
     split: bool = False, deaths: Any = None, joins: Any = None,

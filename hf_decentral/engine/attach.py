@@ -75,12 +75,12 @@ def decentralize(
     _check_arguments(optimizer, comm_timeout)
     transport = transport or _open_default_transport(comm_timeout, mesh)
 
-    def make() -> Gossip:  # a failure on one worker is raised on all
+    def build() -> Gossip:  # a failure on one worker is raised on all
         found = hosts or find_hosts(transport)
         plan = make_plan(topology, order, averaging, transport.workers, found, bucket_mb, delay)
         return _create_handle(optimizer, model, transport, plan)
 
-    handle = build_on_all_ranks(transport, make, lambda handle: _describe_settings(handle, model))
+    handle = build_on_all_ranks(transport, build, lambda handle: _describe_settings(handle, model))
     _synchronize_start(handle, model)
     setattr(optimizer, HANDLE, handle)
     install_hooks(handle, model, guard)
@@ -108,7 +108,7 @@ def replan(
     averaging: str | None = None,
     *,
     hosts: Hosts = None,
-    unite: bool = True,
+    average: bool = True,
 ) -> Gossip:
     """Switch a decentralized optimizer to another topology from the next step on. Collective.
 
@@ -121,7 +121,7 @@ def replan(
         topology: a name or a :class:`Topology`.
         averaging: the averaging method; by default the current one.
         hosts: each worker's host number; by default found from the launcher and the host names.
-        unite: average the parameters; pass False if parameters and state are loaded next.
+        average: average the parameters; pass False if parameters and state are loaded next.
 
     Raises:
         SettingsError, TopologyError: an argument is wrong, or is incompatible with the order or the delay.
@@ -133,20 +133,20 @@ def replan(
     old, transport = handle.plan, handle.transport
     found = hosts or find_hosts(transport)
 
-    def make() -> Plan:
+    def build() -> Plan:
         how = old.order.value, averaging or old.averaging, transport.workers, found, old.bucket_mb, old.delay
         plan = make_plan(topology, *how)
         _check_rules(plan, old)
         plan.check_optimizer(handle.optimizer)
-        if unite:
+        if average:
             handle.combine()
         return plan
 
     # Workers that are about to load a checkpoint may be at different steps.
-    now: Rows = (("the step at which it begins", str(handle.step)),) if unite else ()
-    plan = build_on_all_ranks(transport, make, lambda plan: plan.rows + now)
+    now: Rows = (("the step at which it begins", str(handle.step)),) if average else ()
+    plan = build_on_all_ranks(transport, build, lambda plan: plan.rows + now)
     _prepare_topology(transport, plan.topology)
-    handle.average_parameters() if unite else handle.discard()
+    handle.average_parameters() if average else handle.discard()
     with torch.inference_mode(False), torch.no_grad():
         handle.set_plan(plan)
     return handle
@@ -162,7 +162,7 @@ def _check_rules(plan: Plan, old: Plan) -> None:
         )
 
 
-restore = partial(replan, unite=False)
+restore = partial(replan, average=False)
 """Change the plan without averaging, before a checkpoint is loaded."""
 
 
@@ -226,7 +226,7 @@ def _create_handle(optimizer: Optimizer, model: nn.Module | None, transport: Tra
     assign_rules(optimizer, model, plan.rules)
     names = {id(p): n for n, p in model.named_parameters()} if model is not None else {}
 
-    def name(p: Tensor) -> str:
+    def describe(p: Tensor) -> str:
         if id(p) in names:
             return f"parameter {names[id(p)]!r}"
         for g, group in enumerate(optimizer.param_groups):
@@ -238,12 +238,12 @@ def _create_handle(optimizer: Optimizer, model: nn.Module | None, transport: Tra
     check_parameters(
         get_params(optimizer),
         len(transport.local) if len(transport.local) > 1 else 0,
-        name,
+        describe,
         transport.shard_group,
     )
     check_sharded_model(model, get_params(optimizer), transport.shard_group)
     plan.check_optimizer(optimizer)
-    return Gossip(optimizer, name, transport, plan)
+    return Gossip(optimizer, describe, transport, plan)
 
 
 def _describe_settings(handle: Gossip, model: nn.Module | None) -> Rows:

@@ -173,7 +173,7 @@ class Bucket:
         return x
 
     @torch.no_grad()
-    def put(self, x: Tensor) -> None:
+    def copy_to_params(self, x: Tensor) -> None:
         """Copy a flat tensor ``x [W, P]`` into the parameters."""
         torch._foreach_copy_(self._params, [view for _, view in self.iterate_views(x)])
 
@@ -196,7 +196,7 @@ class Bucket:
                 else:
                     average, current = transfer.result(), self.values()
                     land(current, average, state)
-                    self.put(current)
+                    self.copy_to_params(current)
         except ParameterError:  # the method refused what arrived, so the next step starts a new round
             self.transfer = None
             raise

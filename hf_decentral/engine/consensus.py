@@ -197,8 +197,8 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
             stack.enter_context(owner.suspend())
             for bucket in owner.buckets():
                 own = bucket.values()
-                stack.callback(bucket.put, own)
-                bucket.put(owner.transport.average_(own.clone()))
+                stack.callback(bucket.copy_to_params, own)
+                bucket.copy_to_params(owner.transport.average_(own.clone()))
         for tensor in find_diverged(model, handles[0].transport) if handles else ():
             stack.callback(_copy_into, tensor, tensor.detach().clone())
             average_(tensor, handles[0].transport)

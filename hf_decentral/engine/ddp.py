@@ -79,7 +79,7 @@ def time_final_wait(loss: Tensor, stopwatch: Stopwatch) -> bool:
 
     def begin(_: Tensor) -> None:
         hook.remove()
-        queue(lambda: queue(partial(stopwatch.add_since, stopwatch.mark())))
+        queue(lambda: queue(partial(stopwatch.add_since, stopwatch.record_time())))
 
     hook = loss.register_hook(begin)  # type: ignore[no-untyped-call]
     return True

@@ -75,7 +75,7 @@ class AllReduceHandler(SyncHandler):
         default_group: Any = None
         builtin = bf16_compress_hook if self.config.averaging == "bf16" else allreduce_hook
         hook: Hook = partial(builtin, default_group)
-        if self._quantizes():
+        if self._should_quantize():
             reducer = self._open_reducer(model)
             reducer.follow(model)
             hook = reducer.reduce
@@ -133,7 +133,7 @@ class AllReduceHandler(SyncHandler):
     def takes_over_fsdp(self, reduce_dtype: torch.dtype | None) -> bool:
         """Return True for quantized gradients; FSDP2 reduces the others itself."""
         self._wire_dtype = reduce_dtype
-        return not self.is_stock and self._quantizes()
+        return not self.is_stock and self._should_quantize()
 
     def prepare_fsdp(self, model: nn.Module) -> None:
         """Quantize the gradients between workers."""
@@ -141,7 +141,7 @@ class AllReduceHandler(SyncHandler):
             self._open_reducer(model).attach(model)
         self.models.append(model)
 
-    def _quantizes(self) -> bool:
+    def _should_quantize(self) -> bool:
         hosts = self.hosts()
         return self.config.averaging in QUANTIZED and should_quantize(hosts)
 

@@ -69,7 +69,7 @@ class Gossip(GossipStep):
             reshard(self._fsdp_modules)
             buckets = self._update_buckets()
             for bucket in buckets:
-                bucket.put(self.transport.average_(bucket.values()))
+                bucket.copy_to_params(self.transport.average_(bucket.values()))
             if model is not None:
                 consensus.average_diverged(model, self.transport)
             self._states.reset(buckets)
@@ -155,7 +155,7 @@ class Gossip(GossipStep):
         """Record the weights before a load, if the averaging method must restart when they change."""
         if self.plan.method.restart is not None and not self._suspended:
             self._loads = self._loads or WeightLoads()
-            self._loads.record(self._buckets or ())
+            self._loads.record_checksums(self._buckets or ())
 
     def after_weights_load(self) -> None:
         """Discard the exchange in flight, which carries the weights from before the load."""

@@ -60,7 +60,7 @@ class _RunningTotal:
     def read(self, senders: Sequence[object]) -> float:
         return self._kept + float(sum(getattr(s, self._counter) - self._included.get(s, 0) for s in senders))
 
-    def keep(self, senders: Sequence[object]) -> None:
+    def retain(self, senders: Sequence[object]) -> None:
         self._kept = self.read(senders)
         self._included.update({sender: getattr(sender, self._counter) for sender in senders})
 
@@ -117,7 +117,7 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Add an optimizer that is not in ``optimizers``; ``models`` are all prepared ones."""
-        self._step_hooks += self.tally.watch(optimizer, self.read_counters)
+        self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_counters)
         self.optimizers.append(optimizer)
 
     def prepare_model(self, model: nn.Module) -> None:
@@ -220,15 +220,15 @@ class SyncHandler:
 
     def timing_waits(self) -> AbstractContextManager[None]:
         """Return a context whose time the report counts as waiting."""
-        return nullcontext() if self.tally.remote is None else self.stopwatch.running()
+        return nullcontext() if self.tally.remote is None else self.stopwatch.time_block()
 
     def _senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
         return self.handles
 
     def _keep_totals(self) -> None:
         """Save the senders' counters before they are dropped, so that the totals do not restart."""
-        self._sent.keep(self._senders())
-        self._waited.keep(self._senders())
+        self._sent.retain(self._senders())
+        self._waited.retain(self._senders())
 
     # ---- checkpoints ----
 

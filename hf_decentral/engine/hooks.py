@@ -65,7 +65,7 @@ class Hooks:
         self._outermost: FrameType | None = None
         optimizer = self._optimizer = gossip.optimizer
         # Move it to the front, so that hooks registered earlier see unscaled gradients too.
-        first = optimizer.register_step_pre_hook(self._unscale)
+        first = optimizer.register_step_pre_hook(self._unscale_gradients)
         optimizer._optimizer_step_pre_hooks.move_to_end(first.id, last=False)  # type: ignore[attr-defined]
         self._handles: list[Any] = [
             first,
@@ -102,7 +102,7 @@ class Hooks:
             setattr(self._optimizer, _SCALING, self._scaled)
 
     @_disable_dynamo
-    def _unscale(self, optimizer: Optimizer, *_: Any) -> None:
+    def _unscale_gradients(self, optimizer: Optimizer, *_: Any) -> None:
         if (found_inf := getattr(optimizer, "found_inf", None)) is not None:
             self._gossip.overflowed = bool(found_inf)
         unscale_gradients(optimizer)

@@ -21,10 +21,10 @@ def interrupt_waits(seconds: float) -> None:
     for handle in registry.list_handles():
         since = handle.waiting_since
         if since is not None and time.monotonic() - since >= seconds and handle.may_give_up:
-            _interrupt(handle)
+            _interrupt_transport(handle)
 
 
-def _interrupt(handle: Gossip) -> None:
+def _interrupt_transport(handle: Gossip) -> None:
     if isinstance(handle.transport, Processes):
         handle.transport.interrupt()
 
@@ -42,7 +42,7 @@ def settle_rounds(gather: Callable[[Any], list[Any]]) -> None:
     for number, handle in handles.items():
         steps = [step for own in given_up if (step := own.get(number)) is not None]
         if steps:
-            _interrupt(handle)
+            _interrupt_transport(handle)
             handle.give_up()
         if steps and handle.worker == 0:
             logger.warning(

@@ -111,21 +111,21 @@ def _warn_if_larger(plan: Plan, buckets: Sequence[tuple[Bucket, State]]) -> None
     if message is None or parameter_bytes < FEW_BYTES or not active:
         return
     message_bytes = sum(message(bucket.x, state) for bucket, state in buckets)
-    coded = message_bytes * count_mean_sent(plan.topology, active, coded=True)
+    compressed = message_bytes * count_mean_sent(plan.topology, active, coded=True)
     plain = parameter_bytes * count_mean_sent(plan.topology, active)
-    if coded > plain:
-        _log_larger_messages(plan.averaging, plan.topology.name, coded / 1e6, plain / 1e6)
+    if compressed > plain:
+        _log_larger_messages(plan.averaging, plan.topology.name, compressed / 1e6, plain / 1e6)
 
 
 @cache
-def _log_larger_messages(averaging: str, topology: str, coded: float, plain: float) -> None:
+def _log_larger_messages(averaging: str, topology: str, compressed: float, plain: float) -> None:
     logger.warning(
         "averaging %r with topology %r sends %.3g MB per worker and round, where 'plain' would send %.3g MB: "
         "compressed messages cannot be summed in transit, so a worker sends one to each neighbour. Use "
         "averaging 'plain', or a topology with fewer neighbours, such as 'one_peer_exponential'.",
         averaging,
         topology,
-        coded,
+        compressed,
         plain,
     )
 
@@ -152,7 +152,7 @@ class WeightLoads:
         self._restored = restored
         self._before: list[tuple[Bucket, int]] = []
 
-    def record(self, buckets: Sequence[Bucket]) -> None:
+    def record_checksums(self, buckets: Sequence[Bucket]) -> None:
         """Record the buckets' checksums before weights are loaded."""
         if self._restored is None and not self._before:
             self._before = [(bucket, _compute_checksum(bucket)) for bucket in buckets]

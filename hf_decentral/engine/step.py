@@ -1,10 +1,8 @@
-r"""The gossip step. In the default order, adapt while combine, two neighbours communicate like this::
+"""The gossip step. In the default order, adapt while combine, two neighbours communicate like this::
 
-    worker i:  forward, backward  | finish | combine | local | begin |  forward, backward  | finish ...
-                                      ^                          \                            ^
-    network:   ... x_j(t) ------------+                           +--- x_i(t+1), x_j(t+1) ---+
-                                      v                          /                            v
-    worker j:  forward, backward  | finish | combine | local | begin |  forward, backward  | finish ...
+    worker i:  ... begin | forward, backward | finish | combine | local | begin | forward, backward ...
+    network:         <----- x_i(t), x_j(t) ----->                           <--- x_i(t+1), x_j(t+1) ---
+    worker j:  ... begin | forward, backward | finish | combine | local | begin | forward, backward ...
 
 1. finish: wait for the exchange that began one step ago.
 2. combine: replace the parameters by the weighted mean of this worker's and its neighbours'.
@@ -16,7 +14,7 @@ r"""The gossip step. In the default order, adapt while combine, two neighbours c
 
 For each bucket, the averaging method's generator yields a ``Send``, ``bucket.Transfer`` passes it to the
 transport, and the generator gets the weighted sum back. A worker sends one message per bucket and neighbour;
-a mean over three or more workers is one All-Reduce in their group. No barrier involves all workers.
+a mean over three or more workers, or over all, is one All-Reduce. A worker waits only for its neighbours.
 """
 
 from __future__ import annotations
@@ -253,7 +251,7 @@ class GossipStep:
             exchange, bucket.x, self.transport, step, index, plan.method.background, held
         )
         if plan.method.scales:
-            bucket.put(bucket.x)
+            bucket.copy_to_params(bucket.x)
 
     def discard(self) -> None:
         """Wait for the exchange in flight and drop its result; call it before loading other parameters."""
@@ -279,7 +277,7 @@ class GossipStep:
                     loaded, state = bucket.values(), self._states.states[index]
                     if bucket.transfer is not None:  # complete it, so that all workers count the same rounds
                         bucket.apply(bucket.transfer, state, method.land)
-                        bucket.put(loaded)
+                        bucket.copy_to_params(loaded)
                     method.restart(loaded, state)
 
     # ---- which parameters are exchanged ----

@@ -1,4 +1,4 @@
-"""Tell the engine that a signal is stopping the run, so that it starts no transfer that nobody will use."""
+"""Tell the engine that a signal is stopping the run, so that it starts no needless transfer."""
 
 from __future__ import annotations
 

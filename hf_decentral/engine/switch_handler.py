@@ -39,7 +39,7 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Register a hook that leaves gradients local until the switch."""
-        model.broadcast_buffers = False  # a gossiping worker waits for nobody in a forward pass
+        model.broadcast_buffers = False  # a gossiping worker must not wait for others in forward
         super().prepare_ddp(model)
 
     def _make_reduce_condition(self, model: DistributedDataParallel) -> Callable[[], bool]:
@@ -72,7 +72,7 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
         super().reset()
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
-        """Before the first reduced gradient, give all workers the smallest loss scale."""
+        """Give all workers the smallest loss scale before the first gradient is reduced."""
         super().before_backward(loss, scaler)
         if scaler is not None and not self._scale_is_shared and any(map(self.in_sync, self.optimizers)):
             scaler.load_state_dict(min(self.gather(scaler.state_dict()), key=lambda s: s.get("scale", 0)))
@@ -99,15 +99,15 @@ def average_at_step(step: int, optimizer: Optimizer, model: nn.Module) -> None:
     handle, due = gossip(optimizer), False
 
     @_disable_dynamo
-    def before(*_: Any) -> None:
+    def before_step(*_: Any) -> None:
         nonlocal due
         due = handle.step == step - 1
 
     @_disable_dynamo
-    def after(*_: Any) -> None:
+    def after_step(*_: Any) -> None:
         if due and handle.step == step:  # the count advances only after the outermost of nested steps
             handle.average_parameters(model)
             consensus.average_moments(optimizer, handle.transport)
 
-    optimizer.register_step_pre_hook(before)
-    optimizer.register_step_post_hook(after)
+    optimizer.register_step_pre_hook(before_step)
+    optimizer.register_step_post_hook(after_step)

@@ -85,7 +85,7 @@ class Tally:
         self._last: tuple[float, Counters] | None = None
         self._computing: deque[float] = deque(maxlen=_RECENT_STEPS)
 
-    def watch(self, optimizer: Optimizer, read: Callable[[], Counters]) -> list[RemovableHandle]:
+    def watch_optimizer(self, optimizer: Optimizer, read: Callable[[], Counters]) -> list[RemovableHandle]:
         """Count an optimizer's gradients; the first optimizer to step also counts the steps of the run.
 
         Args:
@@ -94,11 +94,11 @@ class Tally:
         reader = weakref.WeakMethod(read)
 
         @_disable_dynamo
-        def before(*_: Any) -> None:
+        def before_step(*_: Any) -> None:
             self._stepping = self.remote is not None
 
         @_disable_dynamo
-        def after(optimizer: Optimizer, *_: Any) -> None:
+        def after_step(optimizer: Optimizer, *_: Any) -> None:
             if self._stepping and (alive := reader()):  # only once if step() calls that of a base class
                 self._stepping, counters = False, alive()
                 self._ddp_bytes += counters.ddp_share * sum(
@@ -108,7 +108,7 @@ class Tally:
                 if self._first_optimizer_id == id(optimizer):
                     self._add_step(time.perf_counter(), counters)
 
-        return [optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)]
+        return [optimizer.register_step_pre_hook(before_step), optimizer.register_step_post_hook(after_step)]
 
     def _add_step(self, now: float, counters: Counters) -> None:
         last, self._last = self._last, (now, counters)

@@ -67,18 +67,18 @@ def _run_jobs(queue: _Jobs) -> None:
 
 
 @cache
-def _stream(device: int, lane: int | None) -> torch.cuda.Stream:
+def _get_stream(device: int, lane: int | None) -> torch.cuda.Stream:
     return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
 
 def side_stream(device: torch.device) -> torch.cuda.Stream:
     """Return the stream on which a GPU exchanges with the hosts of a lighthouse."""
-    return _stream(device.index or 0, 0)
+    return _get_stream(device.index or 0, 0)
 
 
 def on_gossip_stream() -> bool:
     """Return whether the current CUDA stream is gossip's side stream."""
-    return bool(torch.cuda.current_stream() == _stream(torch.cuda.current_device(), None))
+    return bool(torch.cuda.current_stream() == _get_stream(torch.cuda.current_device(), None))
 
 
 def on_stream(work: Callable[[], T], lane: int | None = None) -> Callable[[], T]:
@@ -90,7 +90,7 @@ def on_stream(work: Callable[[], T], lane: int | None = None) -> Callable[[], T]
     Returns:
         A function that makes its caller's stream wait for the work and returns the result.
     """
-    stream = _stream(torch.cuda.current_device(), lane)
+    stream = _get_stream(torch.cuda.current_device(), lane)
     stream.wait_stream(torch.cuda.current_stream())
     done = torch.cuda.Event()  # type: ignore[no-untyped-call]
     with torch.cuda.stream(stream):

@@ -229,7 +229,7 @@ class Processes:
         inbox = [self._get_buffer(bucket, k, payload, payload.dtype) for k in range(len(senders))]
         self._count_sent(len(receivers) * payload.numel() * payload.element_size())
         outbox = [(j, payload) for j in receivers]
-        waits = self._post(step, bucket, 0, list(zip(senders, inbox, strict=True)), outbox)
+        waits = self._post_messages(step, bucket, 0, list(zip(senders, inbox, strict=True)), outbox)
         received = iter(inbox)
         terms = [  # in the order of their senders
             ((payload if j == me else next(received))[0], weight) for j, weight in round.rows[me]
@@ -247,7 +247,7 @@ class Processes:
         space = self._get_buffer(bucket, -1, payload, payload.dtype, (count + 1) * size)[0]
 
         def swap(phase: int, inbox: Messages, outbox: Messages) -> None:
-            self._wait(self._post(step, bucket, phase, inbox, outbox), step, payload)
+            self._wait(self._post_messages(step, bucket, phase, inbox, outbox), step, payload)
 
         work = partial(average_shards, payload[0], shards, place, space, swap, self._combine)
         arrive = self.run_in_background(work, payload)
@@ -264,7 +264,7 @@ class Processes:
         with self._counter_lock:
             counts[following] += ring_share(len(group)) * tensor.nbytes
 
-    def _post(self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages) -> Waits:
+    def _post_messages(self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages) -> Waits:
         """Post the receives and then the sends, skipping empty tensors, and return their work handles."""
         tag = (
             step % (2**31 // (_TAG_BUCKETS * _TAG_PHASES)) * (_TAG_BUCKETS * _TAG_PHASES)
@@ -400,7 +400,7 @@ class Processes:
         self._notes.post_ended(step)
 
     def release(self) -> None:
-        """Free threads, process groups and buffers for good, once nothing is in flight. Collective."""
+        """Free threads, process groups and buffers permanently, once nothing is in flight. Collective."""
         groups, self._owned_groups = self._owned_groups, None
         if groups is not None:
             self._background.close()

@@ -32,7 +32,7 @@ class Stopwatch:
             began, ended = self._spans.popleft()
             self._seconds += began.elapsed_time(ended) / 1000
 
-    def mark(self) -> Any:
+    def record_time(self) -> Any:
         """Return the present moment, for :meth:`add_since`."""
         if not self.on_gpu:
             return time.perf_counter()
@@ -41,17 +41,17 @@ class Stopwatch:
         return event
 
     def add_since(self, began: Any) -> None:
-        """Add the span from a :meth:`mark` until now."""
+        """Add the span from a :meth:`record_time` until now."""
         if self.on_gpu:
-            self._spans.append((began, self.mark()))
+            self._spans.append((began, self.record_time()))
             self._add_finished()
         else:
-            self._seconds += self.mark() - began
+            self._seconds += self.record_time() - began
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def time_block(self) -> Iterator[None]:
         """Return a context whose duration is added to the total."""
-        began = self.mark()
+        began = self.record_time()
         yield
         self.add_since(began)
 

@@ -95,4 +95,4 @@ class Transport(Protocol):
         """Tell the other workers that this process ends normally after ``step`` steps."""
 
     def release(self) -> None:
-        """Free threads, process groups and buffers for good, once nothing is in flight. Collective."""
+        """Free threads, process groups and buffers permanently, once nothing is in flight. Collective."""

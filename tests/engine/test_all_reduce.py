@@ -153,7 +153,7 @@ def resumed(rank: int) -> tuple[torch.Tensor, torch.Tensor]:
     return reduced + flat(after.state_dict()), flat(gradients(network())) + flat(saved)
 
 
-def test_a_checkpoint_keeps_what_is_owed():
+def test_a_checkpoint_keeps_the_residuals():
     results = run(2, resumed)
     (mine, due), (other, also_due) = results
     torch.testing.assert_close((mine + other) / 2, (due + also_due) / 2, rtol=1e-4, atol=1e-4)
@@ -208,6 +208,6 @@ def test_awkward_models_and_loops():
         assert max(errors.values()) < 0.02, errors
 
 
-def test_another_code_is_refused():
+def test_an_unknown_format_is_refused():
     with pytest.raises(SettingsError, match="int8"):
         QuantizedAllReduce("int5")

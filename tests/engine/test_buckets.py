@@ -39,13 +39,13 @@ def one_by_one(averaging: str) -> bool:
 
 
 @pytest.mark.parametrize("kind", ELEMENTWISE, ids=lambda kind: kind.__name__)
-def test_pieces_make_no_difference(kind: type[torch.optim.Optimizer]) -> None:
+def test_the_bucket_size_does_not_change_the_result(kind: type[torch.optim.Optimizer]) -> None:
     whole, pieces = stacked(kind, WHOLE), stacked(kind, TINY)
     assert all(torch.equal(a, b) for a, b in zip(whole, pieces, strict=True))
 
 
 @pytest.mark.parametrize("averaging", sorted(name for name in TABLE if one_by_one(name)))
-def test_nor_where_numbers_are_encoded_one_by_one(averaging: str) -> None:
+def test_the_bucket_size_does_not_change_elementwise_codecs(averaging: str) -> None:
     whole, pieces = (stacked(torch.optim.Adam, size, averaging) for size in (WHOLE, TINY))
     assert all(torch.equal(a, b) for a, b in zip(whole, pieces, strict=True))
 
@@ -111,7 +111,7 @@ def test_a_bucket_must_hold_something(size: float) -> None:
         decentralize(torch.optim.SGD([torch.ones(1)], lr=0.1), "ring", bucket_mb=size)
 
 
-def test_an_error_inside_a_piece_leaves_the_optimizer_whole() -> None:
+def test_an_error_in_one_bucket_leaves_the_optimizer_usable() -> None:
     params = [torch.nn.Parameter(torch.zeros(2, 100)) for _ in range(4)]
     optimizer = torch.optim.SGD(params, lr=0.1)
     decentralize(optimizer, "complete", bucket_mb=1e-5, transport=Memory(2))

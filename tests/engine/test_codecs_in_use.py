@@ -94,7 +94,7 @@ def test_resume_is_bitwise() -> None:
             assert all(torch.equal(a, b) for a, b in zip(whole, resumed, strict=True)), averaging
 
 
-def test_what_was_remembered_of_other_buckets_is_refused() -> None:
+def test_state_of_other_buckets_is_refused() -> None:
     def made(averaging: str, bucket_mb: float) -> torch.optim.Optimizer:
         params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters()]
         optimizer = torch.optim.SGD(params, lr=0.1)
@@ -117,14 +117,14 @@ def on(topology: str, averaging: str = "int4") -> torch.optim.Optimizer:
     return optimizer
 
 
-def test_what_was_remembered_of_other_rounds_is_refused() -> None:
+def test_state_of_other_rounds_is_refused() -> None:
     state = on("ring").state_dict()
     with pytest.raises(MismatchError, match="another topology"):
         on("complete").load_state_dict(state)
     on("complete", "int8").load_state_dict(on("ring", "int8").state_dict())  # that remembers no rounds
 
 
-def test_what_was_loaded_belongs_to_the_optimizer_alone() -> None:
+def test_loaded_state_is_copied() -> None:
     state = on("ring").state_dict()
     results = {
         name: item.clone() for name, item in state["hf_decentral"]["states"][0].items() if name != "sent"
@@ -162,7 +162,7 @@ def test_a_state_that_tells_nothing_of_the_neighbours_lets_the_workers_meet_firs
 
 
 @pytest.mark.parametrize("averaging", sorted(TABLE))
-def test_parameters_without_an_element_travel_too(averaging: str) -> None:
+def test_empty_parameters_are_exchanged(averaging: str) -> None:
     p = torch.nn.Parameter(torch.ones(2, 0))
     optimizer = torch.optim.SGD([p], lr=0.1)
     decentralize(optimizer, "ring", averaging=averaging, transport=Memory(2))
@@ -205,7 +205,7 @@ def other_codec(worker: int) -> None:
     decentralize(torch.optim.SGD([p], lr=0.1), "ring", averaging="int8" if worker else "int4")
 
 
-def test_workers_with_other_codecs_hear_of_it() -> None:
+def test_workers_with_different_codecs_raise() -> None:
     with pytest.raises(Exception, match=r"MismatchError[\s\S]*the averaging method"):
         run(2, other_codec)
 

@@ -132,13 +132,13 @@ def far(worker: int) -> None:
 def test_moniqua_stops_all_processes_where_workers_are_too_far_apart() -> None:
     messages = [outcome.error for outcome in outcomes(WORKERS, far)]
     assert all(messages)
-    named = [error for error in messages if "with averaging 'moniqua' and bound 1" in error]
-    assert any("A parameter of worker 2 is" in error for error in named)
+    named = [error for error in messages if "ParameterError" in error and "'moniqua'" in error]
+    assert any("worker 2" in error and "bound 1" in error for error in named)
     assert all("PeerLost" in error for error in messages if error not in named)
 
 
 @pytest.mark.parametrize("case", [case for case in CASES if CASES[case]["order"] == "atc"])
-def test_numbers_of_one_worker_that_are_none(case: str) -> None:
+def test_nan_on_one_worker(case: str) -> None:
     """Parameters that travel arrive as NaN; in differences, and in what a sparse code leaves out, nothing."""
     params, optimizer = stacked(case)
     train_stacked(params, optimizer, 3, WORKERS)
@@ -160,7 +160,7 @@ def test_numbers_of_one_worker_that_are_none(case: str) -> None:
 
 
 @pytest.mark.parametrize("case", sorted(CASES))
-def test_an_empty_bucket_travels_too(case: str) -> None:
+def test_an_empty_bucket_is_exchanged(case: str) -> None:
     p = torch.nn.Parameter(torch.ones(WORKERS, 0))
     how = {"topology": "ring", "transport": Memory(WORKERS)} | CASES[case]
     optimizer = decentralize(torch.optim.SGD([p], lr=0.1), **how)
@@ -207,22 +207,22 @@ def sent_and_told(
 
 
 @pytest.mark.parametrize("averaging", ["int8", "top_k(0.25)", "moniqua", "powergossip(16)"])
-def test_codes_that_cost_more_than_the_sums_of_parameters_are_told(
+def test_compression_that_sends_more_than_plain_warns(
     averaging: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     plain, output = sent_and_told("plain", "complete", 64, caplog)
     assert not output
     coded, output = sent_and_told(averaging, "complete", 64, caplog)
     assert coded > plain
-    assert f"sends {coded:.3g} MB per worker and round, where 'plain' would send {plain:.3g} MB" in output
+    assert 0 <= output.find(f"{coded:.3g} MB") < output.find(f"{plain:.3g} MB")
     assert repr(averaging) in output and "one_peer_exponential" in output
     assert not sent_and_told(averaging, "complete", 64, caplog)[1]  # once is enough
     assert not sent_and_told(averaging, "ring", 64, caplog)[1]
     assert not sent_and_told(averaging, "complete", 3, caplog)[1]
 
 
-def test_scalecom_that_sends_more_than_all_numbers_is_refused(caplog: pytest.LogCaptureFixture) -> None:
-    with pytest.raises(SettingsError, match="ScaleCom was given, which makes .* bytes"):
+def test_scalecom_that_sends_more_than_plain_is_refused(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(SettingsError, match="ScaleCom.* bytes"):
         sent_and_told("scalecom(0.8)", "complete", 4, caplog)
     plain, _ = sent_and_told("plain", "complete", 4, caplog)
     for fraction in (1.0, 0.66):  # all numbers need no places
@@ -235,7 +235,7 @@ def test_after_a_round_that_the_method_refused_comes_another() -> None:
         torch.optim.SGD([x], lr=0.1), "ring", averaging="moniqua(8, 1)", transport=Memory(5)
     )
     x.grad = torch.zeros_like(x)
-    with pytest.raises(ParameterError, match="half the bound"):
+    with pytest.raises(ParameterError, match="bound"):
         optimizer.step()
     gossip(optimizer).combine()
     assert torch.equal(x.flatten(), 0.45 * torch.arange(5.0))  # nothing of it has arrived

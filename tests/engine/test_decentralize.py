@@ -46,7 +46,7 @@ def start_values(worker: int) -> list[torch.Tensor]:
     return [*(p.detach() for p in model.parameters()), *model.buffers()]
 
 
-def test_everybody_begins_with_the_numbers_of_worker_0() -> None:
+def test_all_workers_start_from_the_weights_of_worker_0() -> None:
     values = run(4, start_values)
     for other in values[1:]:
         assert all(torch.equal(a, b) for a, b in zip(values[0], other, strict=True))
@@ -74,7 +74,7 @@ def different_models(worker: int, what: str) -> None:
         ("problem", "order 'xyz'"),
     ],
 )
-def test_workers_that_disagree_hear_of_it_on_every_worker(what: str, said: str) -> None:
+def test_a_mismatch_raises_on_every_worker(what: str, said: str) -> None:
     for outcome in outcomes(4, different_models, what):
         assert said in outcome.error, outcome.error
 
@@ -196,12 +196,12 @@ def misuse(worker: int, what: str) -> str:
         ("twice", "gossips already"),
     ],
 )
-def test_misuse_is_told(what: str, said: str) -> None:
+def test_misuse_raises(what: str, said: str) -> None:
     for text in run(4, misuse, what):
         assert said in text
 
 
-def test_what_no_worker_needs_a_neighbour_to_see() -> None:
+def test_errors_that_one_worker_detects_alone() -> None:
     weight = nn.Parameter(torch.zeros(4))
     with pytest.raises(ParameterError, match=r"Expected a torch\.optim\.Optimizer"):
         decentralize(nn.Linear(1, 1), pairs(1))  # type: ignore[type-var]
@@ -388,7 +388,7 @@ def joins(worker: int, order: str, when: int, alone: bool) -> float:
 
 @pytest.mark.parametrize("order", ["awc", "atc", "cta"])
 @pytest.mark.parametrize("when", [0, 1])
-def test_a_parameter_that_joins_gets_the_numbers_of_worker_0(order: str, when: int) -> None:
+def test_an_added_parameter_gets_the_values_of_worker_0(order: str, when: int) -> None:
     assert run(4, joins, order, when, False) == [5.0] * 4
 
 
@@ -426,7 +426,7 @@ def different_buffers(worker: int, what: str) -> None:
 
 
 @pytest.mark.parametrize(("what", "said"), [("buffer", "'seen'"), ("frozen", "'tail.weight'")])
-def test_what_is_only_made_equal_must_fit_too(what: str, said: str) -> None:
+def test_tensors_that_are_only_broadcast_must_match_too(what: str, said: str) -> None:
     for outcome in outcomes(4, different_buffers, what):
         assert "worker 2 has" in outcome.error
         assert said in outcome.error

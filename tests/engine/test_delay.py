@@ -73,7 +73,7 @@ def test_the_mean_moves_by_the_mean_update_in_every_step() -> None:
 
 @pytest.mark.parametrize(("order", "delay"), [("awc", TAU), ("atc", TAU), ("atc", TAU - 1), ("atc", 1)])
 @pytest.mark.parametrize("stop", range(1, 8))
-def test_resume_sends_again_what_was_on_the_wire(order: str, delay: int, stop: int) -> None:
+def test_resume_resends_what_was_in_flight(order: str, delay: int, stop: int) -> None:
     whole = trained(*made(order, delay), 12)
     x, optimizer = made(order, delay)
     trained(x, optimizer, stop)
@@ -88,7 +88,7 @@ def test_resume_sends_again_what_was_on_the_wire(order: str, delay: int, stop: i
     assert np.array_equal(trained(again, resumed, 12 - stop), whole)
 
 
-def test_pieces_land_when_the_whole_would() -> None:
+def test_small_buckets_are_applied_in_the_same_step_as_one() -> None:
     results = []
     for bucket_mb in (4.0, 1e-5):
         params = [torch.nn.Parameter(p.expand(4, *p.shape).clone()) for p in parameters()]

@@ -33,6 +33,6 @@ def test_an_exchange_allocates_nothing_and_keeps_one_buffer_a_neighbour(topology
 
 
 @pytest.mark.parametrize("averaging", ["bf16", "fp16", "int8", "int4"])
-def test_codes_are_made_and_read_without_an_allocation(averaging: str) -> None:
+def test_encoding_and_decoding_allocate_nothing(averaging: str) -> None:
     for fresh, _ in run(2, allocated, "one_peer_exponential", averaging):
         assert fresh < SIZE // 100, "bytes allocated in five exchanges"

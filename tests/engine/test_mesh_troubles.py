@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import logging
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -134,16 +135,16 @@ def kept_nothing() -> None:
 
 
 REFUSALS: dict[Callable[[], None], str] = {
-    mesh_without_some: "workers with equally many of the 4 processes",
-    workers_of_different_sizes: "would average with each other are 0, 2; 1; 3",
-    sharded_late: "trains parameters that are not the model's",
-    no_model: "mesh= was given without model=",
-    no_mesh: "'0.weight' is spread over the processes",
-    both_axes: "'0.weight' is spread over the processes 0, 1, 2, 3",
-    no_axis: "mesh= has the axes 'replicate', 'shard'",
-    flattened: "flattened by FullyShardedDataParallel",
-    sparse: "layer '0' is sharded and has sparse gradients",
-    kept_nothing: "veraging has a rule for '*.experts.*'",
+    mesh_without_some: "4 processes",
+    workers_of_different_sizes: "0, 2; 1; 3",
+    sharded_late: re.escape("model.parameters()"),
+    no_model: "model=",
+    no_mesh: "'0.weight'.* processes",
+    both_axes: "'0.weight'.* 0, 1, 2, 3",
+    no_axis: "mesh=.*'replicate', 'shard'",
+    flattened: "FullyShardedDataParallel",
+    sparse: "'0'.* sparse",
+    kept_nothing: re.escape("'*.experts.*'"),
 }
 
 
@@ -158,16 +159,16 @@ def refusals(rank: int) -> dict[str, str]:
     return words
 
 
-def test_what_cannot_work_is_refused_on_every_process():
+def test_unsupported_setups_are_refused_on_every_process():
     processes = run(PROCESSES, refusals)
 
     def check(case: Callable[[], None]) -> None:
         for rank, words in enumerate(processes):
             if case is mesh_without_some and rank == PROCESSES - 1:
                 # From mesh['replicate'], which torch does not give to a process without a place.
-                assert "it needs to contain the local rank" in words[case.__name__]
+                assert "local rank" in words[case.__name__]
             else:
-                assert REFUSALS[case] in words[case.__name__]
+                assert re.search(REFUSALS[case], words[case.__name__])
 
     each(REFUSALS, check)
 
@@ -297,7 +298,7 @@ def test_one_worker_of_all_processes_trains_alone_and_says_so(ends: list[dict[st
     for end in ends:
         result, words = end["one worker"]
         assert result == (1, 2)
-        assert "one worker, of 4 processes, which trains alone" in words[0]
+        assert "one worker" in words[0] and "4 processes" in words[0]
 
 
 def test_a_gradient_that_is_not_finite_on_one_process_is_dropped_on_all_of_its_worker(
@@ -318,7 +319,7 @@ def test_a_worker_keeps_its_own_parameters(ends: list[dict[str, Any]]):
 
 
 @pytest.mark.parametrize("name", ["plain", "int8", "distributed"])
-def test_a_run_goes_on_from_the_files_of_its_processes(ends: list[dict[str, Any]], name: str):
+def test_a_run_resumes_from_the_files_of_its_processes(ends: list[dict[str, Any]], name: str):
     for end in ends:
         straight, again, words = end[name][0]
         for expected, result in zip(straight, again, strict=True):

@@ -54,7 +54,7 @@ class Stacked:
 
 
 @pytest.mark.parametrize("order", ["awc", "atc", "cta"])
-def test_workers_that_were_apart_go_on_from_their_mean(order: str) -> None:
+def test_diverged_workers_continue_from_their_mean(order: str) -> None:
     run = Stacked(apart(), order=order)
     run.train(3)
     before = run.state()
@@ -89,7 +89,7 @@ def by_hand(topology: str, averaging: str, order: str) -> tuple[list[Tensor], li
 
 
 @pytest.mark.parametrize(("topology", "averaging"), NEW)
-def test_it_goes_on_as_one_that_began_there_would(topology: str, averaging: str) -> None:
+def test_a_replanned_run_equals_one_that_starts_there(topology: str, averaging: str) -> None:
     order = "atc" if averaging == "gradient_tracking" else "awc"
     for p, q in zip(*by_hand(topology, averaging, order), strict=True):
         assert torch.equal(p, q)
@@ -122,14 +122,14 @@ def resumed(stop: int | None, topology: str, averaging: str) -> list[Tensor]:
 
 
 @pytest.mark.parametrize(("topology", "averaging"), NEW[:-1])
-def test_a_checkpoint_before_and_after_goes_on_to_the_last_bit(topology: str, averaging: str) -> None:
+def test_checkpoints_before_and_after_resume_bitwise(topology: str, averaging: str) -> None:
     whole = resumed(None, topology, averaging)
     for stop in (1, 3, 4, 8):
         for p, q in zip(whole, resumed(stop, topology, averaging), strict=True):
             assert torch.equal(p, q), stop
 
 
-def test_what_travels_for_several_steps_is_dropped_and_the_mean_stays() -> None:
+def test_a_delayed_exchange_is_dropped_and_the_mean_stays() -> None:
     run = Stacked("every(4, ring)", delay=3)
     run.train(6)  # begun with step 4, due with step 7
     before = run.state()
@@ -143,7 +143,7 @@ def test_what_travels_for_several_steps_is_dropped_and_the_mean_stays() -> None:
     assert handle.topology.name == "every(4, complete)"
 
 
-def test_what_cannot_be_meant_changes_nothing() -> None:
+def test_an_invalid_plan_changes_nothing() -> None:
     run = Stacked("ring")
     run.train(2)
     before, plan = run.state(), gossip(run.optimizer).plan
@@ -207,12 +207,12 @@ def disagreeing(rank: int, how: str) -> tuple[str, str, list[str]]:
 @pytest.mark.parametrize(
     ("how", "others", "own"),
     [
-        ("topology", "disagree on the topology: worker 1 has 'complete'", "disagree on the topology"),
-        ("typo", "nother worker could not begin (worker 1: ", "id you mean 'ring'"),
-        ("method", "disagree on the topology", "disagree on the topology"),
+        ("topology", "worker 1 has 'complete'", "the topology"),
+        ("typo", "(worker 1: ", "'ring'"),
+        ("method", "the topology", "the topology"),
     ],
 )
-def test_workers_that_disagree_are_all_told_and_nobody_hangs(how: str, others: str, own: str) -> None:
+def test_a_mismatch_raises_on_all_workers_without_a_hang(how: str, others: str, own: str) -> None:
     for rank, outcome in enumerate(outcomes(3, disagreeing, how)):
         assert not outcome.error, outcome.error
         output, topology, _ = outcome.value

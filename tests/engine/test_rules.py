@@ -13,6 +13,7 @@ from hf_decentral import decentralize, gossip
 from hf_decentral.averaging.rules import Rule, is_worker_local, parse_rules
 from hf_decentral.engine import averaged
 from hf_decentral.engine.attach import replan
+from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.transport import Memory
 from tests.engine.cases import gradient, parameters, train_one, train_stacked
@@ -91,7 +92,7 @@ def test_processes_do_what_the_simulator_does() -> None:
             torch.testing.assert_close(own[name], value[worker], rtol=1e-5, atol=1e-6)
 
 
-def test_what_is_a_workers_own_is_never_averaged() -> None:
+def test_worker_local_parameters_are_never_averaged() -> None:
     model, optimizer = stacked("int8; h*: every(2); *: own; body: int4")
     assert [p.shape for p in gossip(optimizer).exchanged] == [model.body.shape]  # the last that fits counts
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
@@ -112,7 +113,7 @@ def test_names_are_those_of_the_users_model() -> None:
     assert [p for p in model.parameters() if hasattr(p, "_hf_decentral_rule")] == [model[0].weight]
 
 
-def test_a_run_goes_on_from_its_checkpoint() -> None:
+def test_a_run_resumes_from_its_checkpoint() -> None:
     model, optimizer = stacked(RULES)
     train_stacked(list(model.parameters()), optimizer, 4, WORKERS)
     file = io.BytesIO()
@@ -143,7 +144,7 @@ def test_another_topology_later_keeps_the_rules() -> None:
         replan(optimizer, "ring", "int8")
 
 
-def test_a_buffer_that_its_module_makes_anew_keeps_its_rule() -> None:
+def test_a_recreated_buffer_keeps_its_rule() -> None:
     models = [Model(WORKERS) for _ in range(2)]
     for model in models:
         model.register_buffer("load", torch.rand(WORKERS, 2))
@@ -184,18 +185,18 @@ def test_rules_are_read() -> None:
     )
 
 
-def test_what_cannot_be_a_rule_is_named() -> None:
+def test_an_invalid_rule_is_named_in_the_error() -> None:
     for text, message in {
         "plain; head": "rule 'head'",
         "plain; : own": "rule ': own'",
-        "head: own": "begins with a rule",
+        "head: own": "'head: own'",
         "plain; head:": "rule 'head:'",
         "plain; head: every(0)": "every",
         "plain; head: int5": "'int5'",
         "plain; tail: own": "rule for 'tail'",
-        "plain; head: gradient_tracking": "only say how weights travel",
-        "gradient_tracking; head: int8": "only say how weights travel",
-        "qg_dadam; head: own": "only say how weights travel",  # it has the moments, which head would lack
+        "plain; head: gradient_tracking": "'gradient_tracking'",
+        "gradient_tracking; head: int8": "'gradient_tracking; head: int8'",
+        "qg_dadam; head: own": "'qg_dadam; head: own'",  # it has the moments, which head would lack
     }.items():
         with pytest.raises(SettingsError) as error:
             stacked(text, order="atc")
@@ -242,3 +243,14 @@ def test_another_optimizer_brings_its_own_rules() -> None:
     assert [id(p) for p in gossip(again).exchanged] == [id(model.body)]
     assert not gossip(beside).exchanged
     del first
+
+
+def test_a_parameter_that_becomes_local_during_training_leaves_the_buckets() -> None:
+    model = torch.nn.ParameterDict({name: torch.ones(2, 3) for name in ("shared", "private")})
+    optimizer = decentralize(torch.optim.SGD(model.parameters()), "ring", transport=Memory(2))
+    for _ in range(2):
+        optimizer.step()
+    model._ddp_params_and_buffers_to_ignore = ["private"]
+    SyncHandler(SyncConfig(2)).prepare_model(model)
+    optimizer.step()
+    assert [id(p) for p in gossip(optimizer).exchanged] == [id(model["shared"])]

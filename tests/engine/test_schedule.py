@@ -161,7 +161,7 @@ def interrupted(stop: int | None, combined: bool, order: str) -> list[Tensor]:
 
 
 @pytest.mark.parametrize("order", ["awc", "atc", "cta"])
-def test_a_run_goes_on_as_if_it_had_not_been_interrupted(order: str) -> None:
+def test_a_resumed_run_equals_an_uninterrupted_one(order: str) -> None:
     whole = interrupted(None, False, order)
     for stop in range(4, 12):
         for combined in (False, True):

@@ -121,7 +121,7 @@ WRITES: dict[str, Callable[[nn.Module], None]] = {
 
 @pytest.mark.parametrize("averaging", ["plain", "int8"])
 @pytest.mark.parametrize("name", sorted(WRITES))
-def test_what_is_written_meanwhile_is_kept(name: str, averaging: str) -> None:
+def test_writes_during_an_exchange_are_kept(name: str, averaging: str) -> None:
     """All workers are equal here, so that the average changes nothing and the write alone is seen."""
     for before, after in run(2, written, name, averaging):
         expected = {"clamp": before.clamp(-0.05, 0.05), "add": before + 1}.get(name, before)

@@ -31,7 +31,7 @@ CPU, CUDA, XPU = torch.device("cpu"), torch.device("cuda", 1), torch.device("xpu
         ("cpu:gloo,xpu:xccl", ("gloo", "", "xccl"), (CPU, CPU, XPU)),
     ],
 )
-def test_what_carries_which_device(config, backends, places, monkeypatch: pytest.MonkeyPatch):
+def test_the_backend_of_each_device(config, backends, places, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(dist, "get_backend_config", lambda group: config)
     assert tuple(map(get_backend, (CPU, CUDA, XPU))) == backends
     assert tuple(map(get_comm_device, (CPU, CUDA, XPU))) == places

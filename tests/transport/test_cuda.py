@@ -183,7 +183,7 @@ def test_on_one_stream_it_would_not_be(workers):
     assert seen.seconds == pytest.approx(seen.counts["collective"] * COLLECTIVE_SECONDS)
 
 
-def test_gossip_hides_behind_a_long_step(workers):
+def test_gossip_overlaps_with_a_long_step(workers):
     seen = workers[0]["long step"]
     assert seen.counts["collective"] and seen.seconds == pytest.approx(1000.0, abs=1e-6)
     assert seen.waited == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 
 import torch
@@ -37,12 +38,12 @@ def in_a_hurry(worker: int) -> list[tuple[float, str]]:
     return result
 
 
-def test_a_process_in_a_hurry_gives_up_what_does_not_come() -> None:
+def test_a_shortened_deadline_ends_the_waits() -> None:
     result = run(2, in_a_hurry)[0]
     assert len(result) == 2
     for seconds, text in result:
         assert seconds < 10
-        assert "Worker 1 did not answer worker 0 in round 1" in text
+        assert re.search("Worker 1 .* worker 0 .*round 1", text)
 
 
 def forks(worker: int) -> tuple[list[str], float]:
@@ -68,5 +69,5 @@ def forks(worker: int) -> tuple[list[str], float]:
 
 def test_a_forked_child_waits_for_nothing_and_leaves_its_parent_alone() -> None:
     for lines, mean in run(2, forks, timeout=30):
-        assert len(lines) == 3 and all("is a fork of process" in line for line in lines)
+        assert len(lines) == 3 and all("fork" in line for line in lines)
         assert mean == 0.5

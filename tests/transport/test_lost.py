@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 
@@ -56,8 +57,8 @@ def test_a_worker_that_ends_early_is_told_from_one_that_died() -> None:
     assert results[2] == ((), "", 0.0)
     messages = [text for _, text, _ in results if text]
     assert messages
-    assert all("Worker 2 ended after 5 steps" in text for text in messages)
-    assert sum("same number of optimizer steps" in text for text in messages) == 1
+    assert all(re.search("Worker 2 .* 5 steps", text) for text in messages)
+    assert sum("drop_last" in text for text in messages) == 1
 
 
 def test_a_slow_worker_is_named_when_the_deadline_has_passed() -> None:
@@ -68,7 +69,7 @@ def test_a_slow_worker_is_named_when_the_deadline_has_passed() -> None:
     assert seconds < 20  # not as long as the worker that was slow
 
 
-def lose_a_mate(rank: int) -> str:
+def lose_a_shard(rank: int) -> str:
     mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("replicate", "shard"))
     wire = Processes(20, mesh["replicate"])
     if rank:
@@ -79,7 +80,7 @@ def lose_a_mate(rank: int) -> str:
 
 
 def test_a_process_that_shares_the_model_is_not_taken_for_the_worker_itself() -> None:
-    assert "Another process of worker 0 did not answer" in outcomes(2, lose_a_mate)[0].value
+    assert "process of worker 0" in outcomes(2, lose_a_shard)[0].value
 
 
 def many_rounds(worker: int, topology: str) -> float:

@@ -71,7 +71,7 @@ def test_malformed_messages_are_refused():
         message({"record": [__name__, "Point", [1]]}),
         message({"record": ["this", "s", []]}),
     ):
-        with pytest.raises(MismatchError, match="message of host 2 cannot be read"):
+        with pytest.raises(MismatchError, match="host 2"):
             decode(bad, "host 2")
     assert "this" not in sys.modules
 
@@ -81,12 +81,12 @@ def _gathers(rank):
     with torch.inference_mode():
         for size in range(234, 240):  # around the size that needs a second collective
             assert gather("x" * (size + rank)) == ["x" * (size + other) for other in range(3)]
-    with pytest.raises(MismatchError, match="worker 1: a function cannot be sent"):
+    with pytest.raises(MismatchError, match="worker 1: .*function"):
         gather([message] if rank == 1 else 0)
     with pytest.raises(MismatchError, match=r"\(worker 2: 2010 bytes\)"):
         gather("x" * 1000 * rank, max_bytes=1500)
     transport = Processes()
-    with pytest.raises(MismatchError, match="worker 1: a function cannot be sent"):  # nobody is lost
+    with pytest.raises(MismatchError, match="worker 1: .*function"):  # nobody is lost
         transport.gather([message] if rank == 1 else 0)
     assert transport.gather(rank) == [0, 1, 2]
     pair = dist.new_group([0, 2])

@@ -59,7 +59,7 @@ def one_worker(worker: int, hosts: tuple[int, ...]) -> list[Any]:
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_processes_give_the_numbers_and_bytes_of_the_simulator(layout: str) -> None:
+def test_processes_give_the_values_and_bytes_of_the_simulator(layout: str) -> None:
     hosts = LAYOUTS[layout]
     here = all_rounds(Memory(len(hosts)), hosts, lambda payload: payload)
     there = run(len(hosts), one_worker, hosts)
@@ -142,7 +142,7 @@ def allocated(worker: int, size: int) -> tuple[int, float]:
     return allocations.of_exchanges(handle), allocations.held(handle) / x.nbytes
 
 
-def test_it_keeps_a_copy_and_a_shard_and_allocates_nothing_anew() -> None:
+def test_it_keeps_a_copy_and_a_shard_and_allocates_nothing_later() -> None:
     size = 1 << 18
     for fresh, held in run(4, allocated, size):
         assert fresh < size // 20
@@ -167,14 +167,14 @@ class Fault:
     """Ends, or makes late, a worker just before it posts the messages of one phase of a step."""
 
     def __init__(self, transport: Processes, phase: int, step: int, act: Callable[[], None]) -> None:
-        self._post = transport._post
+        self._post_messages = transport._post_messages
         self._address = (step, phase)
         self._act = act
 
     def __call__(self, step: int, lane: int, phase: int, *mail: Any) -> Any:
         if (step, phase) == self._address:
             self._act()
-        return self._post(step, lane, phase, *mail)
+        return self._post_messages(step, lane, phase, *mail)
 
 
 def train(worker: int, phase: int, what: str) -> tuple[tuple[int, ...], str]:
@@ -192,7 +192,7 @@ def train(worker: int, phase: int, what: str) -> tuple[tuple[int, ...], str]:
             "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
             "slow": lambda: store.wait(["told 0", "told 1", "told 2"]),  # until all others have given up
         }[what]
-        transport._post = Fault(transport, phase, 3, act)  # type: ignore[assignment]
+        transport._post_messages = Fault(transport, phase, 3, act)  # type: ignore[assignment]
     try:
         for _ in range(8):
             x.grad = torch.ones(1000)
@@ -224,13 +224,13 @@ def other_hosts(worker: int) -> str:
     return ""
 
 
-def test_workers_that_disagree_on_the_hosts_hear_of_it() -> None:
+def test_workers_that_disagree_on_the_hosts_raise() -> None:
     for text in run(4, other_hosts):
         assert "hosts" in text
         assert "worker 2 has (0, 1, 0, 1)" in text
 
 
-def test_work_begun_by_work_behind_is_done_at_once() -> None:
+def test_a_job_submitted_by_a_background_job_runs_at_once() -> None:
     background = Background()
     inner = background.begin(lambda: background.begin(lambda: 7)())
     assert inner() == 7
