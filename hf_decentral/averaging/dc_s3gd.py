@@ -59,11 +59,7 @@ def dc_s3gd(lam: float) -> Averaging:
         g.add_(_compute_correction(g, length, moved, state).mul_(finite_(scale).to(moved)))
 
     return Averaging(
-        exchange,
-        check=needs(orders("awc"), check_sgd),
-        gradient=gradient,
-        measure=measure,
-        delays=False,
+        exchange, check=needs(orders("awc"), check_sgd), gradient=gradient, measure=measure, delays=False
     )
 
 

@@ -75,8 +75,7 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
     if parameter groups have different rates; where the rate is 0, ``d`` is 0.
 
     Args:
-        beta1: decay of the first moment.
-        beta2: decay of the second moment.
+        beta1, beta2: decay of the first and of the second moment.
     """
     check_decay(beta1=beta1, beta2=beta2)
 
@@ -94,7 +93,6 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
         moved.div_(length.to(moved).clamp_(min=_TINY))
         first.mul_(beta1).add_(moved, alpha=1 - beta1)
         second.mul_(beta2).addcmul_(moved, moved, value=1 - beta2)
-
         state["steps"] = state.get("steps", 0) + 1
         unbiased1, unbiased2 = (1 - beta ** state["steps"] for beta in (beta1, beta2))
         scale = torch.mul(second, beta2, out=moved).addcmul_(g, g, value=1 - beta2)
