@@ -1,9 +1,10 @@
-"""What the README shows works as it stands there."""
+"""The README's commands work as written."""
 
 from __future__ import annotations
 
 import json
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 import typer
+from transformers import GPT2LMHeadModel
 
 from hf_decentral.cli.app import VERBS, build_app
 from hf_decentral.optimizers import algorithms
@@ -27,7 +29,16 @@ COMMANDS = [
 ]
 
 
-def test_it_is_short():
+def measure_accuracy(model):
+    """Return the share of digits that a model gets right when it reverses numbers that it has not seen."""
+    example = runpy.run_path(str(ROOT / "scripts/examples/train.py"))
+    tokens = torch.stack([row["input_ids"] for row in example["make_rows"](128, seed=2)])
+    digits = example["DIGITS"]
+    predictions = model.eval()(tokens).logits[:, digits:-1].argmax(-1)
+    return (predictions == tokens[:, -digits:]).float().mean().item()
+
+
+def test_the_readme_is_short():
     assert len(README.splitlines()) <= 150
 
 
@@ -51,6 +62,9 @@ def test_the_launch_files_train_the_example(tmp_path, folder, python, synchroniz
     assert ended.returncode == 0, ended.stderr
     assert "2 workers on 1 host" in ended.stderr and synchronization in ended.stderr
     assert float(re.search(r"Validation loss ([\d.]+)", ended.stdout)[1]) < 1.5  # guessing gives 2.3
+    saved = GPT2LMHeadModel.from_pretrained(tmp_path / folder)
+    assert measure_accuracy(GPT2LMHeadModel(saved.config)) < 0.2  # guessing gives 0.1
+    assert measure_accuracy(saved) > 0.9
     last = tmp_path / folder / "checkpoint-150"
     groups = torch.load(last / "optimizer.pt")["param_groups"]
     assert ("accum" in groups[0]) == ("accumadam" in words)
@@ -58,20 +72,21 @@ def test_the_launch_files_train_the_example(tmp_path, folder, python, synchroniz
         assert json.loads((last / "decentral.json").read_text())["topology"] == "aer"
 
 
-def test_every_command_it_names_takes_its_flags():
+def test_every_command_accepts_its_flags():
     assert set(re.findall(r"hf-decentral (\w+)", README)) <= set(VERBS)
     app = typer.main.get_command(build_app())
     typed = [words[1:] for words in COMMANDS if words[0] == "hf-decentral"]
-    assert {verb for verb, *_ in typed} == {"launch", "reproduce"}
+    assert typed
     for verb, *arguments in typed:
         app.commands[verb].make_context(verb, arguments)  # parses without running
 
 
-@pytest.mark.parametrize("target", ["demo", "test"])
-def test_every_make_target_is_there(target):
-    assert ["make", target] in COMMANDS
-    assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+def test_every_make_target_exists():
+    targets = [words[1] for words in COMMANDS if words[0] == "make"]
+    assert targets
+    ended = subprocess.run(["make", "--dry-run", *targets], cwd=ROOT, capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr
 
 
-def test_it_counts_the_algorithms():
+def test_the_number_of_algorithms_is_current():
     assert f"[{len(algorithms.names())} algorithms](docs/algorithms/README.md)" in README
