@@ -1,9 +1,9 @@
-"""Step time of ways to train in parallel, in one run, in alternating blocks.
+"""Compare the step times of parallel training methods, measured in alternating blocks of one run.
 
     python scripts/benchmark.py --hosts 4 --link 200mbit --step-seconds 0.6 --variants none,ddp,aer
     torchrun --nproc-per-node 4 scripts/benchmark.py --variants none,ddp,aer,complete
 
-It is `hf-decentral bench` for those who have cloned the repository; docs/benchmark.md tells the columns.
+This is the same as `hf-decentral bench`. docs/benchmark.md explains the columns.
 """
 
 from __future__ import annotations

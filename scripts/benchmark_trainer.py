@@ -1,10 +1,10 @@
-"""Step time of our Trainer beside the stock one, in one run, in alternating blocks.
+"""Compare the step time of DecentralizedTrainer with that of the stock Trainer, in alternating blocks.
 
     accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/benchmark_trainer.py
     torchrun --nproc-per-node 4 scripts/benchmark_trainer.py --variants stock allreduce aer --blocks 9
 
-A block trains the same small GPT-2 for some steps; of each block the median step counts, of the slowest
-worker. `stock` is transformers' Trainer, `allreduce` ours with that topology, the others are topologies.
+Each block trains the same small GPT-2 for a few steps, and records the slowest worker's median step time.
+The variant `stock` is transformers' Trainer; any other is the topology of a DecentralizedTrainer.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from hf_decentral.transport import messages
 class Arguments:
     variants: list[str] = field(
         default_factory=lambda: ["stock", "allreduce", "aer"],
-        metadata={"help": "stock, allreduce, or names of topologies; the first is the unit"},
+        metadata={"help": "stock, allreduce, or names of topologies; the first is the baseline"},
     )
     blocks: int = field(default=7, metadata={"help": "blocks of each variant"})
     steps: int = field(default=12, metadata={"help": "steps in a block; the first three are not counted"})
@@ -50,14 +50,14 @@ class Arguments:
     n_embd: int = 256
     block_size: int = 64
     batch_size: int = 4
-    apart: bool = field(default=False, metadata={"help": "as if every worker had a host of its own"})
-    json: str | None = field(default=None, metadata={"help": "write the result there"})
+    apart: bool = field(default=False, metadata={"help": "treat every worker as a separate host"})
+    json: str | None = field(default=None, metadata={"help": "write the result to this JSON file"})
 
 
 class StepTimer(TrainerCallback):
-    """Seconds of each step."""
+    """A callback that records the duration of each step."""
 
-    decides_alike = True  # it wants nothing, so that the workers need not agree in any step
+    decides_alike = True  # it never changes the control flags, so the workers need not synchronize them
 
     def __init__(self) -> None:
         self.seconds: list[float] = []
@@ -71,8 +71,8 @@ class StepTimer(TrainerCallback):
         self.seconds.append(time.perf_counter() - self._began)
 
 
-def block(variant: str, args: Arguments, data: list[dict[str, Any]], folder: str) -> float:
-    """Median seconds of a step of one short training, of the slowest worker."""
+def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder: str) -> float:
+    """Train one block, and return the median step time of the slowest worker in seconds."""
     set_seed(0)
     size = {"n_positions": args.block_size, "n_embd": args.n_embd, "n_layer": args.n_layer}
     model = GPT2LMHeadModel(GPT2Config(vocab_size=2048, n_head=max(1, args.n_embd // 64), **size))
@@ -82,15 +82,15 @@ def block(variant: str, args: Arguments, data: list[dict[str, Any]], folder: str
         "per_device_train_batch_size": args.batch_size, "save_strategy": "no", "logging_strategy": "no",
         "optim": "adamw_torch", "use_cpu": use_cpu(), "log_level": "error",
     }  # fmt: skip
-    watch = StepTimer()
+    timer = StepTimer()
     if variant == "stock":
-        trainer = Trainer(model, TrainingArguments(**common), train_dataset=data, callbacks=[watch])
+        trainer = Trainer(model, TrainingArguments(**common), train_dataset=data, callbacks=[timer])
     else:
         hosts = ",".join("1" * PartialState().num_processes) if args.apart else None
         ours = DecentralizedTrainingArguments(**common, topology=variant, hosts=hosts)
-        trainer = DecentralizedTrainer(model, ours, train_dataset=data, callbacks=[watch])
+        trainer = DecentralizedTrainer(model, ours, train_dataset=data, callbacks=[timer])
     trainer.train()
-    return float(max(messages.gather(median(watch.seconds[3:]))))
+    return float(max(messages.gather(median(timer.seconds[3:]))))
 
 
 def main() -> None:
@@ -103,21 +103,20 @@ def main() -> None:
     folder = tempfile.mkdtemp()
     for _ in tqdm(range(args.blocks + 1), desc="rounds of blocks", disable=dist.get_rank() != 0):
         for variant in args.variants:
-            measured[variant].append(block(variant, args, data, folder))
+            measured[variant].append(time_block(variant, args, data, folder))
     if dist.get_rank() == 0:
-        show(
-            args, {variant: seconds[1:] for variant, seconds in measured.items()}
-        )  # the first round warms up
+        # The first round is a warm-up.
+        print_table(args, {variant: seconds[1:] for variant, seconds in measured.items()})
     dist.destroy_process_group()
 
 
-def show(args: Arguments, measured: dict[str, list[float]]) -> None:
-    """One row a variant: median step, and the ratio to the first variant in the same round."""
-    unit = measured[args.variants[0]]
+def print_table(args: Arguments, measured: dict[str, list[float]]) -> None:
+    """Print each variant's median step time, and its ratio to the first variant in the same round."""
+    baseline = measured[args.variants[0]]
     table = Table("variant", "step, ms", f"ratio to {args.variants[0]}", "quartiles")
     rows = {}
     for variant, seconds in measured.items():
-        ratios = [own / other for own, other in zip(seconds, unit, strict=True)]
+        ratios = [own / other for own, other in zip(seconds, baseline, strict=True)]
         low, _, high = quantiles(ratios, n=4) if len(ratios) > 1 else (ratios * 3)
         rows[variant] = {"step_seconds": median(seconds), "ratio": median(ratios), "quartiles": [low, high]}
         table.add_row(

@@ -1,13 +1,13 @@
-"""Quality at equal tokens: GPT-2 trained with All-Reduce and with neighbour averaging, on the simulator.
+"""Compare the validation loss of GPT-2 under All-Reduce and gossip at equal tokens, on the simulator.
 
-All workers live in one process (the engine is the one that runs on several, and the tests hold them equal),
-so that a run needs no launcher and a grid of runs fills the cores of one machine. Each worker reads its own
-shard; All-Reduce takes the mean gradient over the same shards. What is measured is the validation loss of
-the mean over the workers, and in how many steps a run reached what All-Reduce ended with at its best
-settings. Times the seconds of a step on your network (`hf-decentral bench`), that is the time to this loss.
+All workers run in one process, on the same engine as real training, so a run needs no launcher and a grid of
+runs can fill the cores of one machine. Each worker reads its own shard, and All-Reduce averages the gradients
+of the same shards. The script reports the validation loss of the averaged model, and the steps that a run
+needs to reach the final loss of the best All-Reduce run. Multiply those by the step time on your network
+(`hf-decentral bench`) to get the time to that loss.
 
     python scripts/compare_quality.py --dataset my/texts --plan plan.yaml --output_dir found
-    python scripts/compare_quality.py --output_dir found      # only print what was found so far
+    python scripts/compare_quality.py --output_dir found      # only print the results so far
 
 A plan is a list of runs; a setting that is a list is a grid:
 
@@ -32,7 +32,6 @@ from statistics import mean, stdev
 from typing import Any
 
 import torch
-import yaml
 from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
@@ -48,16 +47,20 @@ from hf_decentral.engine import averaged, decentralize, gossip
 from hf_decentral.engine.consensus import average_moments
 from hf_decentral.engine.reduction import SimulatedAllReduce
 from hf_decentral.engine.switch_handler import build_gossip_phase
+from hf_decentral.errors import SettingsError, no_traceback
 from hf_decentral.experiments.compare import time_to_loss
+from hf_decentral.files import read_config_value
 from hf_decentral.optimizers.accum_adam import AccumAdamW
 from hf_decentral.text import TextData, load_text
 from hf_decentral.transport import Memory
 
 VOCABULARY = 2048
-CONTEXTS = 512  # of the validation split
-EVALUATIONS = 20  # of a run
-SIZES = ("workers", "steps", "batch", "block", "layers", "width", "vocabulary", "heads")  # of comparable runs
-NEWER = ("vocabulary", "final_rate", "heads", "contexts")  # absent from the file names of earlier releases
+CONTEXTS = 512  # validation sequences
+EVALUATIONS = 20  # per run
+# Runs are compared only if they are equal in these settings.
+SIZES = ("workers", "steps", "batch", "block", "layers", "width", "vocabulary", "heads")
+# The file names of earlier releases lack these.
+NEWER_SETTINGS = ("vocabulary", "final_rate", "heads", "contexts")
 
 
 @dataclass
@@ -72,14 +75,14 @@ class Arguments:
 
 @dataclass(frozen=True)
 class Run:
-    """One training run; ``steps * workers * batch * block`` tokens."""
+    """The settings of one training run, which reads ``steps * workers * batch * block`` tokens."""
 
     method: str
     lr: float
     seed: int = 0
     topology: str = "aer"
-    averaging: str = "plain"  # what is sent, as int8 or top_k(0.01)
-    gradients: str = "plain"  # how All-Reduce sends them: plain, int8 to int1, or powersgd:4 for that rank
+    averaging: str = "plain"  # how gossip sends weights, such as int8 or top_k(0.01)
+    gradients: str = "plain"  # how All-Reduce sends gradients: plain, int8 to int1, or powersgd:RANK
     accum: int = 4
     horizon: str = "windows"
     complete_steps: int = 0  # a first phase on the complete graph
@@ -87,7 +90,7 @@ class Run:
     accum_warmup: int = 0  # accum = 1 until then
     beta1: float = 0.9
     beta2: float = 0.98
-    embedding_scale: float = 1.0  # rate of the embeddings relative to the rest
+    embedding_scale: float = 1.0  # learning rate of the embeddings relative to the rest
     workers: int = 4
     steps: int = 2000
     batch: int = 2
@@ -102,39 +105,41 @@ class Run:
     contexts: int = CONTEXTS
 
     @property
-    def begins(self) -> int | None:
-        """The step from which gradients are averaged; None: never."""
+    def all_reduce_start(self) -> int | None:
+        """The step from which gradients are averaged by All-Reduce, or None for pure gossip."""
         return 0 if self.method == "allreduce" else split_switch(self.topology)[1]
 
     @property
     def replicas(self) -> int:
-        """One where all workers always have the same, and the mean gradient is that of all their batches."""
+        """The number of model copies to simulate. Plain All-Reduce needs one, since its workers are equal."""
         return 1 if self.method == "allreduce" and self.gradients == "plain" else self.workers
 
     @property
     def name(self) -> str:
-        """A file name that differs wherever a setting does."""
+        """The name of the result file, which encodes every setting."""
         settings = asdict(self)
-        if all(settings[name] == getattr(Run, name) for name in NEWER):
-            settings = {name: value for name, value in settings.items() if name not in NEWER}
+        if all(settings[name] == getattr(Run, name) for name in NEWER_SETTINGS):
+            settings = {name: value for name, value in settings.items() if name not in NEWER_SETTINGS}
         return "-".join(f"{v:g}" if isinstance(v, float) else str(v) for v in settings.values())
 
 
-def load(dataset: str | None, vocabulary: int = VOCABULARY) -> TextData:
+def load_data(dataset: str | None, vocabulary: int = VOCABULARY) -> TextData:
     """Tokenize the text with a BPE trained on it, unless the cache has it."""
     return load_text(dataset, f"bpe:{vocabulary}")
 
 
-def rate(run: Run, step: int) -> float:
-    """Linear warm-up, then a cosine to the final rate."""
+def get_learning_rate(run: Run, step: int) -> float:
+    """Return the learning rate of a step: a linear warm-up, then a cosine decay to the final rate."""
     if step < run.warmup:
         return run.lr * (step + 1) / run.warmup
     done = (step - run.warmup) / max(1, run.steps - run.warmup)
     return run.lr * (run.final_rate + (1 - run.final_rate) / 2 * (1 + math.cos(math.pi * done)))
 
 
-def groups(params: dict[str, nn.Parameter], dims: dict[str, int], run: Run) -> list[dict[str, Any]]:
-    """No decay on norms and biases; ``dims`` are those of one worker's parameter."""
+def make_param_groups(
+    params: dict[str, nn.Parameter], dims: dict[str, int], run: Run
+) -> list[dict[str, Any]]:
+    """Return parameter groups without decay on norms and biases. ``dims`` has each unstacked ``ndim``."""
     vectors = [p for n, p in params.items() if dims[n] < 2]
     embeddings = [p for n, p in params.items() if "wte" in n or "wpe" in n]
     matrices = [p for n, p in params.items() if dims[n] >= 2 and not ("wte" in n or "wpe" in n)]
@@ -145,8 +150,8 @@ def groups(params: dict[str, nn.Parameter], dims: dict[str, int], run: Run) -> l
     ]
 
 
-class Stack(nn.Module):
-    """The workers' replicas as parameters ``[W, *shape]``."""
+class StackedReplicas(nn.Module):
+    """All workers' replicas of a model, with each parameter stacked to ``[W, *shape]``."""
 
     def __init__(self, model: GPT2LMHeadModel, replicas: int) -> None:
         super().__init__()
@@ -156,8 +161,8 @@ class Stack(nn.Module):
             p.detach().expand(replicas, *p.shape).clone() for _, p in model.named_parameters()
         )
 
-    def losses(self, ids: Tensor) -> list[Tensor]:
-        """Each replica's loss on its own batch ``ids[w]``."""
+    def compute_losses(self, ids: Tensor) -> list[Tensor]:
+        """Return each replica's loss on its own batch ``ids[w]``."""
         split = [p.unbind(0) for p in self.rows]
         return [
             self._loss({n: s[w] for n, s in zip(self.names, split, strict=True)}, ids[w])
@@ -168,8 +173,8 @@ class Stack(nn.Module):
         return functional_call(self.inner[0], params, kwargs={"input_ids": ids, "labels": ids}).loss
 
 
-def model_for(run: Run) -> GPT2LMHeadModel:
-    """One worker's model, with the weights that the seed gives."""
+def build_model(run: Run) -> GPT2LMHeadModel:
+    """Build one GPT-2, initialized from the run's seed."""
     torch.manual_seed(run.seed)
     config = GPT2Config(
         vocab_size=run.vocabulary, n_positions=run.block,
@@ -179,16 +184,16 @@ def model_for(run: Run) -> GPT2LMHeadModel:
     return GPT2LMHeadModel(config)
 
 
-def optimizer_for(run: Run, stack: Stack) -> torch.optim.Optimizer:
-    """The local optimizer, decentralized where the method is."""
+def build_optimizer(run: Run, stack: StackedReplicas) -> torch.optim.Optimizer:
+    """Build the run's optimizer, decentralized unless the method is All-Reduce."""
     named = dict(zip(stack.names, stack.rows, strict=True))
-    grouped = groups(named, {n: p.dim() - 1 for n, p in named.items()}, run)
+    grouped = make_param_groups(named, {n: p.dim() - 1 for n, p in named.items()}, run)
     if run.method == "allreduce":
         return torch.optim.AdamW(grouped, lr=run.lr, betas=(run.beta1, run.beta2))
-    if run.begins is None:
+    if run.all_reduce_start is None:
         topology = topologies.build(run.topology, run.workers)
     else:
-        topology = build_gossip_phase(split_switch(run.topology)[0], run.begins, run.workers)
+        topology = build_gossip_phase(split_switch(run.topology)[0], run.all_reduce_start, run.workers)
     if run.complete_steps:
         topology = topologies.then(topologies.build("complete", run.workers), run.complete_steps, topology)
     local: torch.optim.Optimizer
@@ -209,9 +214,9 @@ def optimizer_for(run: Run, stack: Stack) -> torch.optim.Optimizer:
 
 
 def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
-    """One run from beginning to end."""
-    stack = Stack(model_for(run), run.replicas)
-    optimizer = optimizer_for(run, stack)
+    """Train one run, and return its settings, loss curve and traffic."""
+    stack = StackedReplicas(build_model(run), run.replicas)
+    optimizer = build_optimizer(run, stack)
     named = dict(zip(stack.names, stack.rows, strict=True))
     exact = run.gradients == "plain" or run.gradients.startswith("powersgd")
     quantized = None if exact else SimulatedAllReduce(run.gradients, named.items())
@@ -226,16 +231,18 @@ def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
     bar = tqdm(range(run.steps), desc=label, position=position, leave=False, mininterval=5)
     for step in bar:
         ids = torch.stack([next(shard) for shard in shards])  # [workers, batch, block]
-        losses = torch.stack(stack.losses(ids.reshape(1, -1, run.block) if run.replicas == 1 else ids))
+        ids = ids.reshape(1, -1, run.block) if run.replicas == 1 else ids
+        losses = torch.stack(stack.compute_losses(ids))
         losses.sum().backward()
-        if run.replicas > 1 and run.begins is not None and step >= run.begins:
+        if run.replicas > 1 and run.all_reduce_start is not None and step >= run.all_reduce_start:
             if run.gradients.startswith("powersgd"):
-                # Its authors begin with plain gradients; so does torch.
-                share_low_rank(stack, low_rank, int(run.gradients[9:]) if step >= run.steps // 10 else 0)
+                # Like the paper and torch's hook, start with uncompressed gradients.
+                rank = int(run.gradients[9:]) if step >= run.steps // 10 else 0
+                average_with_powersgd(stack, low_rank, rank)
             else:
-                share({name: p.grad for name, p in named.items()}, quantized)
-        clip(stack)
-        advance(run, step, optimizer, stack)
+                average_gradients({name: p.grad for name, p in named.items()}, quantized)
+        clip_gradients(stack)
+        step_optimizer(run, step, optimizer, stack)
         recent.append(float(losses.detach().mean()))
         if step + 1 in {run.steps * part // EVALUATIONS for part in range(1, EVALUATIONS + 1)}:
             curve.append(
@@ -249,15 +256,15 @@ def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
         "val_loss": curve[-1]["val_loss"],
         "consensus_distance": gossip(optimizer).distance() if gossips else 0.0,
         "sent_bytes": gossip(optimizer).sent_bytes if gossips else None,
-        "bits": gradient_bits(run, named, low_rank),
+        "bits": count_gradient_bits(run, named, low_rank),
         "tokens": run.steps * run.workers * run.batch * run.block,
         "seconds": time.perf_counter() - began,
         "curve": curve,
     }
 
 
-def gradient_bits(run: Run, named: dict[str, Tensor], low_rank: dict[int, Any]) -> float | None:
-    """Return the bits per parameter of a compressed step of All-Reduce, everything counted."""
+def count_gradient_bits(run: Run, named: dict[str, Tensor], low_rank: dict[int, Any]) -> float | None:
+    """Return the bits per parameter that a compressed All-Reduce step sends, overhead included."""
     shapes = {name: p.shape[1:] for name, p in named.items()}
     if run.gradients in QUANTIZED:
         return bits_per_number(
@@ -272,21 +279,21 @@ def gradient_bits(run: Run, named: dict[str, Tensor], low_rank: dict[int, Any]) 
     return 32 * sent / sum(shape.numel() for shape in shapes.values())
 
 
-def advance(run: Run, step: int, optimizer: torch.optim.Optimizer, stack: Stack) -> None:
-    """Take an optimizer step, at this step's rate."""
+def step_optimizer(run: Run, step: int, optimizer: torch.optim.Optimizer, stack: StackedReplicas) -> None:
+    """Set the learning rate and take an optimizer step. Average the replicas at a switch to All-Reduce."""
     for group in optimizer.param_groups:
-        group["lr"] = rate(run, step) * group["scale"]
+        group["lr"] = get_learning_rate(run, step) * group["scale"]
         if "accum" in group:
             group["accum"] = 1 if step < run.accum_warmup else run.accum
     optimizer.step()
     optimizer.zero_grad()
-    if step + 1 == run.begins:
+    if step + 1 == run.all_reduce_start:
         gossip(optimizer).average_parameters(stack)
         average_moments(optimizer, gossip(optimizer).transport)
 
 
 @torch.no_grad()
-def share(gradients: dict[str, Tensor], quantized: SimulatedAllReduce | None) -> None:
+def average_gradients(gradients: dict[str, Tensor], quantized: SimulatedAllReduce | None) -> None:
     """Give every replica the mean gradient."""
     if quantized is not None:
         quantized.reduce_(gradients)
@@ -296,12 +303,12 @@ def share(gradients: dict[str, Tensor], quantized: SimulatedAllReduce | None) ->
 
 
 @torch.no_grad()
-def share_low_rank(stack: Stack, kept: dict[int, tuple[Tensor, Tensor]], rank: int) -> None:
-    """The same by PowerSGD (arXiv 1905.13727), as DistributedDataParallel's hook has it; rank 0: as they are.
+def average_with_powersgd(stack: StackedReplicas, kept: dict[int, tuple[Tensor, Tensor]], rank: int) -> None:
+    """Average the gradients by PowerSGD (arXiv 1905.13727), as DDP's hook does. Rank 0 is uncompressed.
 
     Args:
-        kept: for each matrix, by its place among the parameters: the right one of its two thin factors, where
-            the next step begins, and what the factors owe.
+        kept: the state of each matrix, by parameter index: the right factor, which starts the next power
+            iteration, and the error feedback.
     """
     for k, p in enumerate(stack.rows):
         mean = p.grad.mean(0)
@@ -309,8 +316,8 @@ def share_low_rank(stack: Stack, kept: dict[int, tuple[Tensor, Tensor]], rank: i
             if k not in kept:
                 start = torch.randn(mean.shape[1], rank, generator=torch.Generator().manual_seed(k))
                 kept[k] = start, torch.zeros_like(p)
-            right, owed = kept[k]
-            rows = p.grad + owed
+            right, residual = kept[k]
+            rows = p.grad + residual
             left = torch.linalg.qr((rows @ right).mean(0)).Q
             right = (rows.mT @ left).mean(0)
             mean = left @ right.mT
@@ -319,8 +326,8 @@ def share_low_rank(stack: Stack, kept: dict[int, tuple[Tensor, Tensor]], rank: i
 
 
 @torch.no_grad()
-def clip(stack: Stack) -> None:
-    """Each replica's gradient to a norm of at most 1."""
+def clip_gradients(stack: StackedReplicas) -> None:
+    """Clip each replica's gradient to a norm of at most 1."""
     grads = [p.grad for p in stack.rows if p.grad is not None]
     squared = torch.stack([g.flatten(1).square().sum(1) for g in grads]).sum(0)
     scale = (1.0 / (squared.sqrt() + 1e-6)).clamp(max=1.0)
@@ -329,15 +336,30 @@ def clip(stack: Stack) -> None:
 
 
 @torch.no_grad()
-def evaluate(stack: Stack, held_out: list[Tensor]) -> float:
-    """Validation loss of the mean over the workers."""
+def evaluate(stack: StackedReplicas, held_out: list[Tensor]) -> float:
+    """Return the validation loss of the averaged model."""
     with averaged(stack):
-        losses = [float(stack.losses(part[None])[0]) * len(part) for part in held_out]
+        losses = [float(stack.compute_losses(part[None])[0]) * len(part) for part in held_out]
     return sum(losses) / sum(map(len, held_out))
 
 
-def expand(plan: list[dict[str, Any]]) -> list[Run]:
-    """The runs of a plan, lists multiplied out."""
+def read_plan(path: Path) -> list[dict[str, Any]]:
+    """Return the rows of a plan in YAML or JSON."""
+    try:
+        plan = read_config_value(path)
+        if not isinstance(plan, list) or not all(isinstance(row, dict) for row in plan):
+            raise ValueError("it is not a list of mappings")
+    except ValueError as error:
+        raise SettingsError(
+            f"the plan {str(path)!r} cannot be used ({error})",
+            "expected a list of runs, such as `- {method: allreduce, lr: 1e-3}`",
+            "see the examples in scripts/plans",
+        ) from error
+    return plan
+
+
+def expand_plan(plan: list[dict[str, Any]]) -> list[Run]:
+    """Return the distinct runs of a plan, with each list of values expanded into a grid."""
     runs = []
     for row in plan:
         keys = list(row)
@@ -348,34 +370,34 @@ def expand(plan: list[dict[str, Any]]) -> list[Run]:
     return list(dict.fromkeys(runs))
 
 
-def work(job: tuple[int, Run, Path, str | None]) -> None:
-    """One run in a process of its own; its file is written aside and renamed."""
+def run_job(job: tuple[int, Run, Path, str | None]) -> None:
+    """Train one run in a pool process, and write its result atomically."""
     position, run, folder, dataset = job
     torch.set_num_threads(1)
-    result = train(run, load(dataset, run.vocabulary), position % 2)
+    result = train(run, load_data(dataset, run.vocabulary), position % 2)
     target = folder / f"{run.name}.json"
     target.with_suffix(".part").write_text(json.dumps(result))
     target.with_suffix(".part").rename(target)
 
 
-def setting(result: dict[str, Any], name: str) -> Any:
-    """A setting of a run, which an older result may not have."""
+def get_setting(result: dict[str, Any], name: str) -> Any:
+    """Return a setting of a result, or its default if an older result lacks it."""
     return result.get(name, getattr(Run, name, ""))
 
 
-def baselines(rows: Iterable[list[dict[str, Any]]]) -> dict[tuple[Any, ...], dict[int, float]]:
-    """What All-Reduce ended with at its best settings, for each size of run and each seed."""
+def find_baselines(rows: Iterable[list[dict[str, Any]]]) -> dict[tuple[Any, ...], dict[int, float]]:
+    """Return the final losses of the best plain All-Reduce setting, by run size and seed."""
     best: dict[tuple[Any, ...], dict[int, float]] = {}
     for results in rows:
-        if results[0]["method"] == "allreduce" and setting(results[0], "gradients") == "plain":
-            size = tuple(setting(results[0], name) for name in SIZES)
+        if results[0]["method"] == "allreduce" and get_setting(results[0], "gradients") == "plain":
+            size = tuple(get_setting(results[0], name) for name in SIZES)
             losses = {result["seed"]: result["val_loss"] for result in results}
             best[size] = min(losses, best.get(size, losses), key=lambda seeds: mean(seeds.values()))
     return best
 
 
-def steps_to_baseline(results: list[dict[str, Any]], losses: dict[int, float]) -> str:
-    """In how many steps runs reached All-Reduce's loss, the mean over the seeds; a dash where one did not."""
+def format_steps_to_baseline(results: list[dict[str, Any]], losses: dict[int, float]) -> str:
+    """Return the mean steps in which the seeds reach All-Reduce's loss, or a dash if one never does."""
     steps = []
     for result in results:
         places, reached = zip(*((point["step"], point["val_loss"]) for point in result["curve"]), strict=True)
@@ -384,22 +406,24 @@ def steps_to_baseline(results: list[dict[str, Any]], losses: dict[int, float]) -
     return "–" if None in steps else f"{mean(steps):.0f}"
 
 
-def show(folder: Path) -> None:
-    """One row for each setting, columns for what differs: mean and standard deviation over the seeds."""
+def print_table(folder: Path) -> None:
+    """Print one row per setting, with the mean and standard deviation over its seeds."""
     rows: dict[tuple[Any, ...], list[dict[str, Any]]] = {}
     settings = [f.name for f in fields(Run) if f.name != "seed"]
     for path in sorted(folder.glob("*.json")):
         result = json.loads(path.read_text())
-        rows.setdefault(tuple(setting(result, name) for name in settings), []).append(result)
+        rows.setdefault(tuple(get_setting(result, name) for name in settings), []).append(result)
     varied = [k for k in range(len(settings)) if len({key[k] for key in rows}) > 1]
     headings = ("val loss", "seeds", "steps to All-Reduce's loss", "last tenth", "sent, MB", "bits")
     table = Table(*(settings[k] for k in varied), *headings)
-    best = baselines(rows.values())
+    best = find_baselines(rows.values())
     for key, results in sorted(rows.items(), key=lambda row: str(row[0])):
         losses = [result["val_loss"] for result in results]
         spread = f" ± {stdev(losses):.4f}" if len(losses) > 1 else ""
-        steps = steps_to_baseline(results, best.get(tuple(setting(results[0], name) for name in SIZES), {}))
-        tail = mean(last_tenth(result["curve"]) for result in results)
+        steps = format_steps_to_baseline(
+            results, best.get(tuple(get_setting(results[0], name) for name in SIZES), {})
+        )
+        tail = mean(measure_final_improvement(result["curve"]) for result in results)
         shown = [str(key[k]) for k in varied]
         sent = [result["sent_bytes"] / 1e6 for result in results if result.get("sent_bytes")]
         megabytes = f"{mean(sent):.0f}" if sent else "–"
@@ -410,8 +434,8 @@ def show(folder: Path) -> None:
     Console(width=180).print(table)
 
 
-def last_tenth(curve: list[dict[str, float]]) -> float:
-    """The share of the loss that went in the last tenth of the steps."""
+def measure_final_improvement(curve: list[dict[str, float]]) -> float:
+    """Return the relative drop of the validation loss in the last tenth of the steps."""
     before = next(point for point in curve if point["step"] >= curve[-1]["step"] * 9 // 10)
     return 1 - curve[-1]["val_loss"] / before["val_loss"]
 
@@ -421,16 +445,17 @@ def main() -> None:
     folder = Path(args.output_dir)
     folder.mkdir(parents=True, exist_ok=True)
     if args.plan:
-        runs = expand(yaml.safe_load(Path(args.plan).read_text()))
+        runs = expand_plan(read_plan(Path(args.plan)))
         runs = [run for run in runs if not (folder / f"{run.name}.json").exists()]
         for vocabulary in {run.vocabulary for run in runs}:
-            load(args.dataset, vocabulary)  # once, before several jobs would
+            load_data(args.dataset, vocabulary)  # once, before several jobs would
         jobs = [(k, run, folder, args.dataset) for k, run in enumerate(runs)]
         with multiprocessing.get_context("spawn").Pool(args.jobs, maxtasksperchild=1) as pool:
-            for _ in tqdm(pool.imap_unordered(work, jobs), total=len(jobs), desc="runs", position=3):
+            for _ in tqdm(pool.imap_unordered(run_job, jobs), total=len(jobs), desc="runs", position=3):
                 pass
-    show(folder)
+    print_table(folder)
 
 
 if __name__ == "__main__":
-    main()
+    with no_traceback():
+        main()

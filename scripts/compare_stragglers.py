@@ -1,4 +1,4 @@
-"""Virtual time to a validation loss with one slow worker: asynchronous methods beside All-Reduce.
+"""Compare asynchronous methods with All-Reduce by simulated time to a loss, with one slow worker.
 
     python scripts/compare_stragglers.py
 
@@ -30,14 +30,14 @@ TUNING_SEEDS, SEEDS = (0, 1), (2, 3, 4)
 # Momentum, and lr / (1 - momentum). Likely winners come first, so that the others are cut short.
 GRID = list(product((0.5, 0.0, 0.8), (0.4, 0.2, 0.8, 0.1, 1.6)))
 METHODS = ["allreduce", "allreduce+deadline", *(name for name, row in algorithms.TABLE.items() if row.alone)]
-problem_of = cache(problems.build)
+build_problem = cache(problems.build)
 
 
-def seconds_to_loss(
+def measure_time_to_loss(
     args: argparse.Namespace, method: str, slow: float, lr: float, momentum: float, seed: int, limit: float
 ) -> float:
     """Return when a run first reaches the loss; infinity if it does not within the steps or ``limit``."""
-    problem = problem_of(args.problem, WIDTH, seed)
+    problem = build_problem(args.problem, WIDTH, seed)
     # SGD with momentum is linear, so averaging all parameters after each step is All-Reduce exactly.
     name, topology = ("dpsgd", "complete") if method.startswith("allreduce") else (method, "ring")
     algorithm = replace(algorithms.build(name), lr=lr, settings={"momentum": momentum})
@@ -56,8 +56,8 @@ def seconds_to_loss(
     return math.inf
 
 
-def tuned(measure: Callable[[float, float, int, float], float]) -> str:
-    """Return a table cell for the setting whose slower tuning seed is fastest."""
+def tune_and_measure(measure: Callable[[float, float, int, float], float]) -> str:
+    """Pick the setting whose slower tuning seed is fastest, and return its times as a table cell."""
     best, chosen = math.inf, None
     for momentum, rate in GRID:
         setting, worst = (rate * (1 - momentum), momentum), 0.0
@@ -87,7 +87,7 @@ def main(argv: list[str] | None = None) -> None:
     print("| method |", " | ".join(f"{slow:g}x" for slow in args.slow), "|")
     print("| --- " * (1 + len(args.slow)) + "|")
     for method in args.methods:
-        cells = [tuned(partial(seconds_to_loss, args, method, slow)) for slow in args.slow]
+        cells = [tune_and_measure(partial(measure_time_to_loss, args, method, slow)) for slow in args.slow]
         print(f"| `{method}` |", " | ".join(cells), "|", flush=True)
 
 

@@ -3,7 +3,7 @@
     python scripts/fault_drill.py --hosts 3 --kill 0@10 --steps 30 --json drill.json
     python scripts/fault_drill.py --topology ring --stop 1@5 --join 1@15
 
-Faults may be repeated. The exit status is 1 if a host failed by itself or nobody finished.
+Faults may be repeated. The exit status is 1 if a host failed by itself or no host finished.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from hf_decentral.errors import no_traceback
 from hf_decentral.files import check_writable, write_json
 
 
-def parse(arguments: list[str]) -> tuple[Drill, Path | None]:
+def parse_arguments(arguments: list[str]) -> tuple[Drill, Path | None]:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -34,14 +34,14 @@ def parse(arguments: list[str]) -> tuple[Drill, Path | None]:
             names = dict.fromkeys([f"--{field.name}", f"--{field.name.replace('_', '-')}"])
             text = f"{field.metadata['help']} (default: %(default)r)"
             parser.add_argument(*names, type=type(field.default), default=field.default, help=text)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the result there")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the result to this JSON file")
     values = vars(parser.parse_args(arguments))
     faults = [Fault.parse(kind, text) for kind in KINDS for text in values.pop(kind)]
     path = values.pop("json")
     return Drill(**values, faults=faults), path
 
 
-def show(event: Event) -> None:
+def print_event(event: Event) -> None:
     who = f"slot {event['slot']}" if isinstance(event["slot"], int) else event["slot"] or "drill"
     if event["event"] == "finished":
         text = f"finished {event['steps']} steps with loss {event['loss']:.4f}"
@@ -51,11 +51,11 @@ def show(event: Event) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    drill, path = parse(arguments)
+    drill, path = parse_arguments(arguments)
     if path is not None:
         check_writable(path)
     preload()
-    result = run_drill(drill, show)
+    result = run_drill(drill, print_event)
     write_json(path, result)
     print(
         f"{len(result['finished'])} of {drill.hosts} hosts finished. A step took {result['step_seconds']} s; "

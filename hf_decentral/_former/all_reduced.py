@@ -1,4 +1,4 @@
-"""``plugin.all_reduced.AllReduced``, on top of the handlers that replaced it."""
+"""The released ``plugin.all_reduced.AllReduced``, implemented with the handlers that replaced it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hf_decentral.topology.base import Hosts, Topology
 
 
 class AllReduced:
-    """The mean of gradients, from step ``begins`` on."""
+    """Averages gradients with All-Reduce, from the start or from step ``begins`` on."""
 
     def __init__(self, averaging: str, begins: int | None = None) -> None:
         self.begins = begins
@@ -36,7 +36,7 @@ class AllReduced:
         return list(self._sync._coded.values())
 
     def handler(self, own: Any, model: Any, hosts: Hosts, how: Mapping[str, Any]) -> Any:
-        """Return how an Accelerator shall wrap a model."""
+        """Return the DDP keyword arguments with which an Accelerator should wrap the model."""
         hosts = hosts or tuple(range(self._sync.config.workers))
         sync = self._with(hosts=hosts, bucket_mb=how["bucket_mb"], comm_timeout=how["comm_timeout"])
         return ddp_kwargs(sync, own, model)
@@ -47,7 +47,7 @@ class AllReduced:
         self._with(hosts=hosts, comm_timeout=timeout, mesh=axis).prepare_fsdp(model)
 
     def travel_as(self, dtype: Any) -> None:
-        """Set the dtype in which gradients are counted."""
+        """Set the dtype in which gradients are sent, for counting the sent bytes."""
         self._sync._wire_dtype = dtype or self._sync._wire_dtype
 
     def rounds(self, schedule: str, workers: int, hosts: Hosts) -> Topology:
@@ -60,13 +60,13 @@ class AllReduced:
         )
 
     def follow(self, optimizer: Any, model: Any) -> None:
-        """End an optimizer's gossip at the switch."""
+        """Make an optimizer switch from gossip to All-Reduce at step ``begins``, if that is set."""
         if self.begins is not None:
             average_at_step(self.begins, optimizer, model)
             self.watch(optimizer)
 
     def watch(self, optimizer: Any) -> None:
-        """Count the gradients of an optimizer's steps."""
+        """Register a hook that counts the gradient bytes sent in each step of an optimizer."""
         optimizer.register_step_post_hook(self._sync._count)
 
     def sent_bytes(self, workers: int) -> float:

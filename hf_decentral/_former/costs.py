@@ -1,8 +1,8 @@
-"""Closed forms of what exchanges and steps cost, where they exist.
+"""Closed-form estimates of the time that collectives and training steps take.
 
-``P`` bytes, latency ``L`` seconds and bandwidth ``B`` bytes per second of a link, ``q`` workers of a group,
-``m`` workers of a host, ``c`` compute seconds of a step. The textbook's alpha-beta model of messages (Thakur,
-Rabenseifner & Gropp 2005 for the collectives).
+They use the alpha-beta model (Thakur, Rabenseifner & Gropp 2005 for the collectives). Symbols: ``P`` bytes,
+link latency ``L`` in seconds, bandwidth ``B`` in bytes per second, ``q`` workers in a group, ``m`` workers on
+a host, ``c`` seconds of compute per step.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ _POINTS = 20_000
 
 @dataclass(frozen=True)
 class Wire:
-    """A link.
+    """A network link with a latency and a bandwidth.
 
     Attributes:
-        latency_seconds: until the first bit of a message arrives.
-        bits_per_second: in each direction; infinity where nothing slows it down.
-        half_duplex: the directions take turns.
+        latency_seconds: the time until the first bit of a message arrives.
+        bits_per_second: the bandwidth in each direction; may be infinite.
+        half_duplex: whether only one direction can send at a time.
 
     Raises:
         SettingsError: a latency below 0, or a bandwidth of 0 or less.
@@ -45,29 +45,29 @@ class Wire:
             raise out_of_range("bits_per_second", self.bits_per_second, "more than 0", advice)
 
     def message(self, size: float, pieces: int = 1) -> float:
-        """Seconds of ``size`` bytes in one direction, in pieces of which each waits for the one before."""
+        """Return the seconds to send ``size`` bytes one way, split into ``pieces`` sequential messages."""
         return pieces * self.latency_seconds + size * _BITS / self.bits_per_second
 
     def both_ways(self, size: float, sharing: int = 1) -> float:
-        """Seconds in which ``size`` bytes go each way, for each of so many exchanges that share the link."""
+        """Return the seconds to send ``size`` bytes each way while ``sharing`` exchanges share the link."""
         turns = 2 if self.half_duplex else 1
         return self.latency_seconds + turns * sharing * size * _BITS / self.bits_per_second
 
 
 def reduce_scatter(workers: int, size: float, wire: Wire) -> float:
-    """``(q - 1) (L + P / (q B))``, on a ring; an all-gather takes as long."""
+    """Return the seconds of a ring reduce-scatter or all-gather: ``(q - 1) (L + P / (q B))``."""
     return (workers - 1) * wire.both_ways(size / workers)
 
 
 def ring_all_reduce(workers: int, size: float, wire: Wire) -> float:
-    """``2 (q - 1) (L + P / (q B))``: a reduce-scatter and an all-gather."""
+    """Return the seconds of a ring All-Reduce: ``2 (q - 1) (L + P / (q B))``."""
     return 2 * reduce_scatter(workers, size, wire)
 
 
 def tree_all_reduce(workers: int, size: float, wire: Wire, pieces: int = 1) -> float:
-    """``2 (d + s - 1) (L + P / (s B))``: up and down a binary tree of depth ``d``, in ``s`` pieces.
+    """Return the seconds of a binary-tree All-Reduce: ``2 (d + s - 1) (L + P / (s B))``.
 
-    One piece goes up a level while the next one comes.
+    The tree has depth ``d``, and the data is pipelined through it in ``s`` chunks (``pieces``).
     """
     if workers == 1:
         return 0.0
@@ -76,12 +76,12 @@ def tree_all_reduce(workers: int, size: float, wire: Wire, pieces: int = 1) -> f
 
 
 def hierarchical_exchange(per_host: int, size: float, inside: Wire, between: Wire) -> float:
-    """A mean over two hosts by shards: reduce-scatter inside, one copy of ``P`` across, all-gather inside."""
+    """Return the seconds to average over two hosts: local reduce-scatter, exchange, local all-gather."""
     return ring_all_reduce(per_host, size, inside) + between.both_ways(size / per_host, sharing=per_host)
 
 
 def aer_rounds(per_host: int, size: float, inside: Wire, between: Wire) -> tuple[float, float]:
-    """Seconds of a worker's two rounds in AER: the mean over two hosts, and that inside its own."""
+    """Return the seconds of AER's two rounds: averaging over two hosts, and within one host."""
     if per_host == 1:
         return between.both_ways(size), 0.0
     workers = 2 * per_host
@@ -92,24 +92,28 @@ def aer_rounds(per_host: int, size: float, inside: Wire, between: Wire) -> tuple
 
 
 def gossip_step(compute: float, exchanges: Sequence[float]) -> float:
-    """Mean seconds of a step that hides its exchange, ``mean_k max(c, T_k)`` over the rounds of a period,
-    where all workers compute equally long and are on the wire together."""
+    """Return the mean seconds of a gossip step whose exchange overlaps with compute.
+
+    This is ``mean_k max(c, T_k)`` over the rounds of a period, if all workers compute equally long and send
+    at the same time.
+    """
     return math.fsum(max(compute, seconds) for seconds in exchanges) / len(exchanges)
 
 
 def all_reduce_step(compute: float, backward: float, first: float, rest: float) -> float:
-    """Seconds of a step under DistributedDataParallel with two buckets, where all workers compute alike.
+    """Return the seconds of a DDP step with two buckets, if all workers compute equally long.
 
-    The first bucket's all-reduce (``first`` seconds) begins when its gradients are there, here right at the
-    begin of backward, the other's (``rest``) at its end: ``c + max(0, first - b) + rest``.
+    The first bucket's All-Reduce (``first`` seconds) starts at the beginning of backward, and the second's
+    (``rest``) at its end: ``c + max(0, first - b) + rest``.
     """
     return compute + max(0.0, first - backward) + rest
 
 
 def expected_slowest(times: Law, workers: int) -> float:
-    """``E max`` over independent workers, what a barrier costs in each step: ``integral Q(u^(1/q)) du``.
+    """Return the expected step time of the slowest of ``q`` independent workers.
 
-    For a normal distribution about ``mean + sd sqrt(2 ln q)`` once ``q`` is large.
+    This is ``integral Q(u^(1/q)) du`` for the quantile function ``Q``. For a normal distribution and large
+    ``q`` it is about ``mean + sd sqrt(2 ln q)``.
     """
     u = (np.arange(_POINTS) + 0.5) / _POINTS
     return float(times.at(u ** (1 / workers)).mean())

@@ -1,12 +1,12 @@
-"""Asynchronous training in pairs among real processes (AD-PSGD, arXiv 1710.06952), over gloo.
+"""Asynchronous pairwise averaging (AD-PSGD, arXiv 1710.06952) among real processes, over gloo.
 
-Even workers are passive, odd ones active (the split of the authors). In each of its steps an active worker
-sends its parameters to one passive neighbour drawn at random, behind its computing; that one puts the mean in
-the place of its own and sends it back, in a thread of its own. A passive worker waits for nobody, and an
-active one for the thread of a passive one, so that no cycle of workers can wait for each other.
+As in the paper, odd workers are active and even ones passive. In each step, an active worker sends its
+parameters to a random passive neighbour, overlapped with compute. A thread of that neighbour replaces its own
+parameters with the mean and sends the mean back. Passive workers never wait, and active ones wait only for
+that thread, so there is no deadlock.
 
-The gradient is taken at a copy, the model's parameters, while averages go to the buffer behind it; the local
-step is taken on the buffer's numbers, with that stale gradient.
+Averaging writes to a flat buffer, while gradients are computed on the model's own copy of the parameters. The
+optimizer then applies these stale gradients to the buffer's current values.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from itertools import count
 from types import TracebackType
 
@@ -25,23 +26,22 @@ from torch import Tensor
 
 from hf_decentral.engine.handler import check_same
 from hf_decentral.errors import ParameterError, SettingsError, out_of_range
+from hf_decentral.simulator.members import Neighbours, find_partners
 from hf_decentral.timing.cluster import Purpose, uniform
-from hf_decentral.timing.members import Neighbours, partners
 from hf_decentral.transport import messages
 from hf_decentral.transport.background import Background
 from hf_decentral.transport.lost import Notes, describe_cause
 
 _HEADER, _PAYLOAD, _REPLY = 0, 1, 2  # tags
-_GOODBYE, _MEET = 0, 1  # what a header says
-# How long a thread waits for the next message of a worker, which may be as slow as it likes; a connection
-# that breaks ends the wait at once.
+_GOODBYE, _MEET = 0, 1  # header values
+# A worker may be arbitrarily slow between requests. A broken connection still ends the wait at once.
 _FOREVER = timedelta(days=365)
-_PROGRESS = "progress"  # a note that shows that a worker is alive while it averages with others
+_PROGRESS = "progress"  # store key that shows a worker is alive while it averages with others
 _number = count()
 
 
 class Meetings:
-    """Lets the processes of a run average their parameters in pairs. Collective.
+    """Averages parameters asynchronously between pairs of workers. All workers must construct it.
 
     ::
 
@@ -56,19 +56,19 @@ class Meetings:
     result of the run.
 
     Args:
-        params: what is averaged: floating point of one dtype, of the same shapes on every worker.
-        neighbours: for each worker those with whom it may average (:func:`~hf_decentral.timing.neighbours`).
-        seed: of the partners.
-        deadline_seconds: longest wait for a worker that gives no sign.
+        params: the parameters to average: one floating point dtype, the same shapes on every worker.
+        neighbours: each worker's possible partners (:func:`~hf_decentral.simulator.members.find_neighbours`).
+        seed: seeds the choice of partners.
+        deadline_seconds: the timeout for a worker that does not respond.
 
     Attributes:
         steps: local steps of this worker.
-        averages: in which it took part.
-        sent_bytes: what it has sent.
-        waited_seconds: how long it stood still for others.
+        averages: the number of averages it took part in.
+        sent_bytes: the bytes it has sent.
+        waited_seconds: the time it has waited for other workers.
 
     Raises:
-        SettingsError: neighbours of another number of workers.
+        SettingsError: ``neighbours`` does not have one entry per worker.
         ParameterError: parameters of several dtypes, or of integers.
         TopologyError: the pairs of an odd and an even worker do not connect all of them.
         MismatchError: the workers have different parameters.
@@ -81,32 +81,32 @@ class Meetings:
         if len(neighbours) != workers:
             advice = "take the neighbours in a topology for the workers of this run"
             raise out_of_range("neighbours", len(neighbours), f"those of {workers} workers", advice)
-        pairs = partners(neighbours, split=True)
+        pairs = find_partners(neighbours, split=True)
         self._partners, self._seed = pairs[self.worker], seed
         self._deadline = timedelta(seconds=deadline_seconds)
         self._params = [p.detach() for p in params]
-        self._x, self._views = _flat(self._params)
+        self._x, self._views = _make_flat_buffer(self._params)
         self._inbox = torch.empty_like(self._x)
         self.steps = self.averages = 0
         self.sent_bytes = self.waited_seconds = 0.0
         self._group = dist.new_group(backend="gloo", timeout=self._deadline)
-        self._agree()
+        self._check_same_size()
         self._notes = Notes(self.worker, f"meetings/{next(_number)}")
         self._error: Exception | None = None
         self._ended = False
-        self._writing = threading.Lock()  # of the buffer
-        self._serving = threading.Lock()  # of the inbox of a passive worker
+        self._writing = threading.Lock()  # guards the buffer
+        self._serving = threading.Lock()  # guards a passive worker's inbox
         self._background = Background()
         self._meeting: Callable[[], None] | None = None
-        self._guests: dict[int, threading.Thread] = {}
-        self._keep()
+        self._servers: dict[int, threading.Thread] = {}
+        self._copy_from_model()
         for active in [i for i, near in enumerate(pairs) if self.worker in near]:
             thread = threading.Thread(
                 target=self._serve, args=(active,), name=f"hf_decentral meets {active}", daemon=True
             )
-            self._guests[active] = thread
+            self._servers[active] = thread
             thread.start()
-        self._begin()
+        self._start_average()
 
     def __enter__(self) -> Meetings:
         return self
@@ -119,17 +119,18 @@ class Meetings:
 
     @property
     def passive(self) -> bool:
-        """Whether this worker begins no averages."""
+        """Whether this worker only answers requests to average, and never starts one."""
         return not self._partners
 
     @contextmanager
     def local_step(self) -> Iterator[None]:
-        """Inside, the parameters are the present ones, averages included, and the optimizer takes its step;
-        afterwards the next average begins. After an error inside, the present ones are what they were.
+        """Load the averaged parameters for an optimizer step, and start the next average on exit.
+
+        If the block raises, its changes to the parameters are not written to the buffer.
 
         Raises:
             PeerLost: a partner sent nothing within the deadline, or its connection broke.
-            SettingsError: after :meth:`close`.
+            SettingsError: it is called after :meth:`close`.
         """
         if self._ended:
             raise SettingsError(
@@ -137,51 +138,53 @@ class Meetings:
                 "expected open meetings",
                 "close them after the last step",
             )
-        self._finish()
+        self._finish_average()
         with self._writing:
-            self._show()
+            self._copy_to_model()
             yield
-            self._keep()
+            self._copy_from_model()
         self.steps += 1
-        self._begin()
+        self._start_average()
 
     def close(self) -> None:
-        """Say goodbye; a passive worker goes on to average until all who may come to it have said so.
+        """Stop averaging. A passive worker keeps answering until all its active neighbours have closed.
 
         Raises:
-            PeerLost: one of them gave no sign within the deadline, or its connection broke.
+            PeerLost: one of them did not respond within the deadline, or its connection broke.
         """
         if self._ended:
             return
         self._ended = True
-        self._finish()
+        self._finish_average()
         for partner in self._partners:
-            self._safely(partner, lambda partner=partner: self._send(_header(_GOODBYE), partner, _HEADER))  # type: ignore[misc]
-        self._raise()
-        self._wait_for_goodbyes()
+            self._capture_errors(partner, partial(self._send, _make_header(_GOODBYE), partner, _HEADER))
+        self._raise_stored_error()
+        self._wait_for_neighbours()
         with self._writing:
-            self._show()
+            self._copy_to_model()
 
-    def _begin(self) -> None:
-        """Ask one of the passive neighbours for an average, behind the computing."""
+    def _start_average(self) -> None:
+        """Start averaging with a random passive neighbour, in the background."""
         if self._partners:
             u = uniform(self._seed, self.steps, self.worker, Purpose.PARTNER)
             partner = self._partners[int(u * len(self._partners))]
-            self._meeting = self._background.begin(lambda: self._safely(partner, lambda: self._ask(partner)))
+            self._meeting = self._background.begin(
+                lambda: self._capture_errors(partner, lambda: self._request_average(partner))
+            )
 
-    def _finish(self) -> None:
-        """Wait for the average, and tell of what went wrong in any thread."""
+    def _finish_average(self) -> None:
+        """Wait for the pending average, and raise any error from the background threads."""
         if self._meeting is not None:
             began = time.perf_counter()
             self._meeting()
             self._meeting = None
             self.waited_seconds += time.perf_counter() - began
-        self._raise()
+        self._raise_stored_error()
 
-    def _ask(self, partner: int) -> None:
-        # Nobody else writes to the buffer of an active worker before this is finished.
+    def _request_average(self, partner: int) -> None:
+        # No lock is needed: nothing else writes to an active worker's buffer until this returns.
         reply = dist.irecv(self._inbox, partner, group=self._group, tag=_REPLY)
-        self._send(_header(_MEET), partner, _HEADER)
+        self._send(_make_header(_MEET), partner, _HEADER)
         self._send(self._x, partner, _PAYLOAD)
         _wait(reply, self._deadline)
         self._x.copy_(self._inbox)
@@ -190,10 +193,10 @@ class Meetings:
 
     def _serve(self, active: int) -> None:
         """Average with one active worker as often as it asks."""
-        self._safely(active, lambda: self._answer(active))
+        self._capture_errors(active, lambda: self._answer_requests(active))
 
-    def _answer(self, active: int) -> None:
-        header = _header(_MEET)
+    def _answer_requests(self, active: int) -> None:
+        header = _make_header(_MEET)
         while True:
             _wait(dist.irecv(header, active, group=self._group, tag=_HEADER), _FOREVER)
             if int(header) == _GOODBYE:
@@ -212,70 +215,70 @@ class Meetings:
         if tag != _HEADER:
             self.sent_bytes += what.numel() * what.element_size()
 
-    def _safely(self, other: int, talk: Callable[[], None]) -> None:
-        """Keep an error for the thread of the training; one of the wire says who was lost."""
+    def _capture_errors(self, other: int, communicate: Callable[[], None]) -> None:
+        """Run ``communicate`` and store its error for the training thread; network errors become PeerLost."""
         began = time.perf_counter()
         try:
-            talk()
+            communicate()
         except RuntimeError as error:
             waited = time.perf_counter() - began
-            self._error = self._explain([other], waited, describe_cause(error))
+            self._error = self._make_peer_lost([other], waited, describe_cause(error))
         except Exception as error:
             self._error = error
 
-    def _explain(self, lost: list[int], waited: float, cause: str) -> Exception:
+    def _make_peer_lost(self, lost: list[int], waited: float, cause: str) -> Exception:
         return self._notes.explain(lost, self.averages, f"{cause}, after {waited:.0f} s")
 
-    def _raise(self) -> None:
+    def _raise_stored_error(self) -> None:
         if self._error is not None:
             raise self._error
 
-    def _wait_for_goodbyes(self) -> None:
-        """Wait as long as any of those who have not said goodbye comes on."""
+    def _wait_for_neighbours(self) -> None:
+        """Wait until all active neighbours have closed. Time out only if none of them makes progress."""
         seen: list[int] = []
         began = since = time.perf_counter()
-        while missing := [active for active, thread in self._guests.items() if thread.is_alive()]:
-            self._guests[missing[0]].join(min(1.0, self._deadline.total_seconds() / 4))
-            self._raise()
-            come = [
+        while missing := [active for active, thread in self._servers.items() if thread.is_alive()]:
+            self._servers[missing[0]].join(min(1.0, self._deadline.total_seconds() / 4))
+            self._raise_stored_error()
+            progress = [
                 self.averages,
                 len(missing),
                 *(int(self._notes._read(_PROGRESS, w) or 0) for w in missing),
             ]
-            if come != seen:
-                seen, since = come, time.perf_counter()
+            if progress != seen:
+                seen, since = progress, time.perf_counter()
             elif time.perf_counter() - since > self._deadline.total_seconds():
-                raise self._explain(missing, time.perf_counter() - since, "no sign, and no goodbye")
-        self._raise()
+                raise self._make_peer_lost(missing, time.perf_counter() - since, "no sign, and no goodbye")
+        self._raise_stored_error()
         self.waited_seconds += time.perf_counter() - began
 
-    def _agree(self) -> None:
-        """See that all workers send the same number of bytes."""
+    def _check_same_size(self) -> None:
+        """Check that all workers have the same number of elements and the same dtype."""
         mine = f"{self._x.numel()} numbers of {str(self._x.dtype).removeprefix('torch.')}"
         check_same("the parameters", messages.gather(mine, self._group))
 
     @torch.no_grad()
-    def _show(self) -> None:
+    def _copy_to_model(self) -> None:
         for p, view in zip(self._params, self._views, strict=True):
             p.copy_(view)
 
     @torch.no_grad()
-    def _keep(self) -> None:
+    def _copy_from_model(self) -> None:
         for p, view in zip(self._params, self._views, strict=True):
             view.copy_(p)
 
 
-def _header(what: int) -> Tensor:
+def _make_header(what: int) -> Tensor:
     return torch.tensor([what])
 
 
 def _wait(work: dist.Work | None, longest: timedelta) -> None:
-    if work is not None:  # as it is for who is no member of a group
+    if work is not None:  # None on ranks outside the group
         work.wait(longest)
 
 
-def _flat(params: list[Tensor]) -> tuple[Tensor, list[Tensor]]:
-    """A buffer ``[P]`` on the CPU, from which gloo can send, and a view of it for each parameter."""
+def _make_flat_buffer(params: list[Tensor]) -> tuple[Tensor, list[Tensor]]:
+    """Return a flat CPU buffer ``[P]``, which gloo can send, and a view of it for each parameter."""
     kinds = {p.dtype for p in params}
     if len(kinds) != 1 or not params[0].is_floating_point():
         raise ParameterError(

@@ -21,7 +21,7 @@ def benchmark() -> None:
 
 
 def write_json(path: Path, result: Any) -> None:
-    """Write a benchmark's result."""
+    """Write a benchmark's result as JSON."""
     files.write_json(path, result)
 
 

@@ -30,7 +30,7 @@ def find_gpus() -> list[str]:
 def count_cores() -> int:
     """Return the physical cores that this process may use, also in a container."""
     limits = [len(os.sched_getaffinity(0)), psutil.cpu_count(logical=False) or math.inf]
-    with suppress(OSError, ValueError):  # "max" stands for no limit
+    with suppress(OSError, ValueError):  # "max" means no limit
         quota, period = map(int, _CPU_QUOTA.read_text().split())
         limits.append(quota // period)
     return max(1, int(min(limits)))

@@ -106,6 +106,7 @@ def encode(
         if length < least:
             raise out_of_range(name, length, f"at least {least}", "256 is enough for most sentences")
     settings: dict[str, Any] = {"prefix": prefix, **longest}
+    digest = _fingerprint_tokenizer(tokenizer)
     encoded = pairs.map(
         _tokenize_batch,
         batched=True,
@@ -113,7 +114,7 @@ def encode(
         fn_kwargs={"tokenizer": tokenizer, **settings},
         # A tokenizer pickles differently after use, so the default fingerprint would miss the cache.
         new_fingerprint=packing.make_cache_key(
-            form=2, pairs=pairs._fingerprint, tokenizer=_fingerprint_tokenizer(tokenizer), **settings
+            form=2, pairs=pairs._fingerprint, tokenizer=digest, **settings
         ),
     )
     cut = sum(sum(batch["cut"]) for batch in encoded.select_columns("cut").iter(10_000))

@@ -191,9 +191,8 @@ def meteor(
 ) -> float:
     """Compute corpus METEOR, from 0 to 1, as the mean of nltk's sentence scores, like `evaluate` does.
 
-    Each sentence is scored against its best reference. It scores 0 if either side is empty, even if both
-    are. nltk's word tokenizer is applied line by line, so it needs no downloaded data and
-    separates only the last full stop of a line. Case is ignored.
+    A sentence is scored against its best reference, ignoring case; it scores 0 if one or both are empty.
+    Words are tokenized line by line, which needs no download and splits off only a line's last full stop.
 
     Stemming and synonyms are English. Other languages match only by equal words and English stems, and text
     without spaces (Chinese, Japanese) hardly matches at all. Synonyms are looked up by stem: ``auto`` matches

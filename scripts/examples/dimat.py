@@ -27,7 +27,7 @@ def mlp() -> nn.Sequential:
     return nn.Sequential(*hidden, nn.Linear(WIDTH, CLASSES))
 
 
-def assignment(own: Tensor, other: Tensor) -> list[int]:
+def match_units(own: Tensor, other: Tensor) -> list[int]:
     """Return the order of the other's units that maximizes the summed correlation of activations."""
     correlation = torch.corrcoef(torch.cat([own, other], 1).T)[:WIDTH, WIDTH:].nan_to_num()
     scores = (correlation * 1e6).long().tolist()  # the solver is exact for integers
@@ -56,7 +56,7 @@ def merge(
             continue
         other = copy.deepcopy(model)
         for layer in (0, 2) if match else ():
-            permute(other, layer, assignment(own[: layer + 2](inputs), other[: layer + 2](inputs)))
+            permute(other, layer, match_units(own[: layer + 2](inputs), other[: layer + 2](inputs)))
         for p, mine, theirs in zip(merged.parameters(), own.parameters(), other.parameters(), strict=True):
             p.add_(theirs - mine, alpha=weight)
     return merged

@@ -2,7 +2,7 @@
 
     python scripts/examples/independent_subnetworks.py
 
-Hidden units are partitioned anew in each round, and slices are written back, not averaged.
+Hidden units are repartitioned in each round, and slices are written back, not averaged.
 Reduced form: synthetic data, no biases, and workers that take turns in one process.
 """
 
@@ -38,7 +38,7 @@ def partition(workers: int) -> list[Slice]:
     ]
 
 
-def local_steps(weights: list[Tensor], x: Tensor, y: Tensor, steps: int) -> list[Tensor]:
+def train_locally(weights: list[Tensor], x: Tensor, y: Tensor, steps: int) -> list[Tensor]:
     """Return trained copies of the weights."""
     weights = [weight.clone().requires_grad_() for weight in weights]
     optimizer = torch.optim.SGD(weights, lr=0.5)
@@ -58,11 +58,11 @@ def train(sliced: bool, rounds: int = 10, steps: int = 20) -> tuple[float, int]:
     for _ in range(rounds):
         if sliced:
             for indices, shard in zip(partition(WORKERS), shards, strict=True):
-                sent = local_steps([w[i] for w, i in zip(weights, indices, strict=True)], *shard, steps)
+                sent = train_locally([w[i] for w, i in zip(weights, indices, strict=True)], *shard, steps)
                 for weight, index, trained in zip(weights, indices, sent, strict=True):
                     weight[index] = trained
         else:
-            copies = [local_steps(weights, *shard, steps) for shard in shards]
+            copies = [train_locally(weights, *shard, steps) for shard in shards]
             sent = weights = [torch.stack(layer).mean(0) for layer in zip(*copies, strict=True)]
     x, y = problem.valid
     return cross_entropy(forward(weights, x), y).item(), sum(weight.nbytes for weight in sent)

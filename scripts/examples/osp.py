@@ -2,8 +2,8 @@
 
     torchrun --nproc-per-node 2 scripts/examples/osp.py --late-share 0.8
 
-Important tensors are averaged before the next forward pass. The others take the worker's own step, travel
-behind the next pass, and are then corrected to the mean. The rule is our reading of the abstract.
+Important tensors are averaged before the next forward pass. The others take the worker's own step, are sent
+during the next pass, and are then corrected to the mean. The rule is our reading of the abstract.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-import yaml
 
+from hf_decentral.errors import SettingsError
 from tests.scripts.launches import begin, finish, torchrun
 from tests.warm import PYTHON
 
@@ -75,17 +75,27 @@ def test_steps_to_the_loss_of_the_best_all_reduce() -> None:
     best = [result("allreduce", 0, 5.0, 4.0), result("allreduce", 1, 5.0, 4.2)]
     gossip = [result("dadamw", 0, 5.0, 3.0), result("dadamw", 1, 5.0, 3.4)]
     compare = script()
-    (losses,) = compare.baselines([worse, best, gossip]).values()
+    (losses,) = compare.find_baselines([worse, best, gossip]).values()
     assert losses == {0: 4.0, 1: 4.2}
-    messages = [compare.steps_to_baseline(results, losses) for results in (worse, best, gossip)]
+    messages = [compare.format_steps_to_baseline(results, losses) for results in (worse, best, gossip)]
     assert messages == ["–", "20", "15"]
-    assert compare.steps_to_baseline(gossip, {}) == "–"  # no run to compare with
+    assert compare.format_steps_to_baseline(gossip, {}) == "–"  # no run to compare with
 
 
-def test_the_plan_of_the_readme_can_be_read() -> None:
-    runs = script().expand(yaml.safe_load((ROOT / "scripts" / "plans" / "short_runs.yaml").read_text()))
+def test_a_shipped_plan_can_be_read() -> None:
+    runs = script().expand_plan(script().read_plan(ROOT / "scripts" / "plans" / "short_runs.yaml"))
     assert {run.method for run in runs} == {"allreduce", "dadamw", "accumadamw"}
     assert len({run.name for run in runs}) == len(runs)
+
+
+def test_a_plan_is_read_like_other_configuration_files(tmp_path: Path) -> None:
+    plan, path = [{"method": "allreduce", "lr": 0.001}], tmp_path / "plan.json"
+    path.write_text(json.dumps(plan, indent="\t"), encoding="utf-16")
+    assert script().read_plan(path) == plan
+    for text in ("", "method: allreduce", "[1]", "[{"):
+        path.write_text(text)
+        with pytest.raises(SettingsError, match=r"plan\.json"):
+            script().read_plan(path)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +119,7 @@ def test_the_benchmark_under_a_launcher(tmp_path: Path, words: tuple[str, ...], 
     case = result["cases"][-1]
     assert case["variant"] == "ring"
     assert case[key] > 0
-    if key == "memory_above_local":  # the copy that travels, and what comes from one neighbour
+    if key == "memory_above_local":  # the send buffer, and one neighbour's receive buffer
         assert case[key] == pytest.approx(2, abs=0.2)
     else:
         assert case["sent_bytes"] > 0.9 * result["parameter_bytes"]
