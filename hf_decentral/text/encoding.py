@@ -80,10 +80,9 @@ def encode(
     target_lang: str | None = None,
     prefix: str = "",
 ) -> Any:
-    """Tokenize pairs for a seq2seq model.
+    """Tokenize pairs for a seq2seq model, and cache the result next to the pairs.
 
-    Sentences that are too long are truncated but keep their eos token, and their number is logged. The result
-    is cached by `datasets`, next to the pairs.
+    Sentences that are too long are truncated but keep their eos token, and their number is logged.
 
     Args:
         pairs: one split of `load_pairs`.
@@ -107,15 +106,14 @@ def encode(
             raise out_of_range(name, length, f"at least {least}", "256 is enough for most sentences")
     settings: dict[str, Any] = {"prefix": prefix, **longest}
     digest = _fingerprint_tokenizer(tokenizer)
+    # A tokenizer pickles differently after use, so the default fingerprint would miss the cache.
+    key = packing.make_cache_key(form=2, pairs=pairs._fingerprint, tokenizer=digest, **settings)
     encoded = pairs.map(
         _tokenize_batch,
         batched=True,
         remove_columns=pairs.column_names,
         fn_kwargs={"tokenizer": tokenizer, **settings},
-        # A tokenizer pickles differently after use, so the default fingerprint would miss the cache.
-        new_fingerprint=packing.make_cache_key(
-            form=2, pairs=pairs._fingerprint, tokenizer=digest, **settings
-        ),
+        new_fingerprint=key,
     )
     cut = sum(sum(batch["cut"]) for batch in encoded.select_columns("cut").iter(10_000))
     if cut:

@@ -193,7 +193,6 @@ def meteor(
 
     A sentence is scored against its best reference, ignoring case; it scores 0 if one or both are empty.
     Words are tokenized line by line, which needs no download and splits off only a line's last full stop.
-
     Stemming and synonyms are English. Other languages match only by equal words and English stems, and text
     without spaces (Chinese, Japanese) hardly matches at all. Synonyms are looked up by stem: ``auto`` matches
     ``car``, but ``automobile`` does not.
