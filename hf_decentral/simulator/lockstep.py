@@ -43,9 +43,9 @@ class CountingTransport(Memory):
         self._rounds: dict[int, list[_Phase]] = {}
         self._turns: dict[tuple[int, int], int] = {}  # messages so far, by step and bucket
 
-    def start(self, request: Send, step: int, bucket: int) -> Pending:
-        """Start the exchange as :meth:`Transport.start` does, and record its bytes."""
-        before = self.sent_bytes
+    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
+        """Start the exchange as :meth:`Memory.start` does, and record its bytes."""
+        before, bucket = self.sent_bytes, bucket if lane is None else lane
         if step > self.latest:
             self.closed, self.latest = before, step
             self._rounds = {k: v for k, v in self._rounds.items() if k >= step - self.history}

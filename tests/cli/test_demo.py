@@ -221,7 +221,7 @@ def test_the_demo_gives_equal_time_unless_steps_are_named(monkeypatch: pytest.Mo
     monkeypatch.setattr(demo.Runner, "run", lambda self: flags.append(self.experiment.jobs()[0].flags))
     for given in ({}, {"seconds": 7}, {"steps": 6}):
         demo.Demo(**given).run()
-    assert [each.get("max_seconds") for each in flags] == [demo.SECONDS, 7, None]
+    assert [each.get("max_seconds") for each in flags] == [demo.DEFAULT_SECONDS, 7, None]
 
 
 def test_files_are_found_in_a_clone_and_their_lack_is_reported():

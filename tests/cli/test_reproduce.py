@@ -35,7 +35,8 @@ def reproduce(arguments):
 
 def commands(arguments):
     lines = reproduce(f"--dry-run {arguments}").replace("\\\n", "").splitlines()
-    return [shlex.split(line) for line in lines if line.startswith("env ")]
+    # The script for several hosts starts each command through its shell function `run`.
+    return [shlex.split(line.removeprefix("run ")) for line in lines if line.startswith(("env ", "run env "))]
 
 
 def test_dry_runs_of_every_size_write_nothing():
