@@ -13,7 +13,7 @@ from torch import Tensor
 from hf_decentral.rounds import Row
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import Shards, find_sharded_rounds
-from hf_decentral.topology.spectrum import count_sent
+from hf_decentral.topology.traffic import count_sent
 from hf_decentral.transport.combine import HALF, Combiner, decoded_sum
 from hf_decentral.transport.exchange import Pending
 from hf_decentral.transport.wire import Send, T
