@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from itertools import groupby
@@ -130,6 +131,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     yield  # -m and -k select here
     if hasattr(config, "workerinput"):
         items[:] = order_for_lanes(items, config.workerinput["workercount"])
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """With ``--durations``, add the workers' CPU time, which unlike wall time ignores the other lanes."""
+    if config.option.durations is None:
+        return
+    seconds: Counter[str] = Counter()
+    for test, used in warm.read_records("forks"):
+        seconds[test] += float(used)
+    terminalreporter.section(f"CPU seconds of forked workers, {seconds.total():.0f} in all")
+    for test, used in seconds.most_common(config.option.durations or None):
+        terminalreporter.line(f"{used:7.2f} {test}")
+    for (test, variables), count in Counter(map(tuple, warm.read_records("cold"))).items():
+        terminalreporter.line(f"{count} new interpreters instead of forks, because of {variables}: {test}")
 
 
 def needless(reason: str) -> bool:

@@ -70,10 +70,11 @@ def outcomes(workers: int, function: Callable[..., Any], *args: Any, timeout: fl
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     pipes = [multiprocessing.Pipe() for _ in range(workers)]
     children = []
+    environment = {**_ENVIRONMENT, "PYTEST_CURRENT_TEST": os.environ.get("PYTEST_CURRENT_TEST", "unknown")}
     for _, there in pipes:
         with there:
             code = f"from tests.processes import _child; _child({there.fileno()})"
-            children.append(warm.Fork(code, _ENVIRONMENT, [there.fileno()]))
+            children.append(warm.Fork(code, environment, [there.fileno()]))
     for rank, (here, _) in enumerate(pipes):
         here.send_bytes(pickle.dumps((function, rank, workers, store.port, args)))
     results = [Outcome() for _ in range(workers)]

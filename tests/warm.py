@@ -70,6 +70,7 @@ READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "DATASETS_", "TORCH_", "OMP
 NO_MATTER = (
     "PYTHONPATH", "PYTHONUNBUFFERED", "HF_HUB_OFFLINE", "TORCH_CPP_LOG_LEVEL",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "HF_DECENTRAL_SAVE_ON_SIGNAL",
+    "HF_DECENTRAL_RUNNING",
 )  # fmt: skip
 ALWAYS = "--always-fork"  # a first word that skips the comparison with a new process
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
@@ -250,13 +251,32 @@ def _flags(words: list[str]) -> tuple[list[str], list[str]]:
     return words[:first], words[first:]
 
 
+def _record(kind: str, *fields: object) -> None:
+    with (FOLDER / kind).open("a") as file:
+        print(*fields, sep="\t", file=file)
+
+
+def read_records(kind: str) -> list[list[str]]:
+    """Return ``[test, CPU seconds]`` for ``"forks"``, ``[test, variables that differ]`` for ``"cold"``."""
+    path = FOLDER / kind
+    return [line.rsplit("\t", 1) for line in path.read_text().splitlines()] if path.exists() else []
+
+
+def _find_test(environment: dict[str, str]) -> str:
+    return environment.get("PYTEST_CURRENT_TEST", "unknown").rsplit(" (", 1)[0]
+
+
 def _as_new(words: list[str], folder: str, environment: dict[str, str]) -> bool:
     """Whether a fork does the same as a new process."""
     if ALWAYS in words[:1]:
         return True
     here = dict(os.environ)
     read = {name for name in (*environment, *here) if name.startswith(READ_BY_IMPORTS)}.difference(NO_MATTER)
-    if any(environment.get(name) != here.get(name) for name in read) or _paths(environment) != _paths(here):
+    differing = sorted(name for name in read if environment.get(name) != here.get(name))
+    if _paths(environment) != _paths(here):
+        differing.append("PYTHONPATH")
+    if differing:
+        _record("cold", _find_test(environment), " ".join(differing))
         return False
     words = _flags(words)[1]
     if words[:1] in (["-m"], ["-c"]):
@@ -283,6 +303,7 @@ class _Server:
             self.poll.register(file, select.POLLIN)
         self.lines: dict[int, int] = {}  # to the program that stands for a fork: the process
         self.forks: dict[int, int] = {}  # readable when a fork has ended: the line
+        self.tests: dict[int, str] = {}  # for each process, the test that started it
 
     def serve(self) -> tuple[Any, list[int]]:
         """Returns in a fork only: what was asked for, and the files that came with it."""
@@ -308,7 +329,8 @@ class _Server:
         request, files = _received(line)
         _, words, folder, environment, *_ = request
         process = 0
-        if _as_new(words, folder, {os.fsdecode(k): os.fsdecode(v) for k, v in environment.items()}):
+        environment = {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()}
+        if _as_new(words, folder, environment):
             process = os.fork()
             if process == 0:
                 for other in (line.detach(), self.parent, *self.lines, *self.forks):
@@ -321,6 +343,7 @@ class _Server:
         if process:
             fork, number = os.pidfd_open(process), line.detach()
             self.lines[number], self.forks[fork] = process, number
+            self.tests[process] = _find_test(environment)
             self.poll.register(fork, select.POLLIN)
             self.poll.register(number, select.POLLIN)
         line.close()
@@ -329,7 +352,9 @@ class _Server:
     def _ended(self, fork: int) -> None:
         number = self.forks.pop(fork)
         process = self.lines.pop(number)
-        code = os.waitstatus_to_exitcode(os.waitpid(process, 0)[1])
+        _, status, usage = os.wait4(process, 0)
+        code = os.waitstatus_to_exitcode(status)
+        _record("forks", self.tests.pop(process), usage.ru_utime + usage.ru_stime)
         for file in (fork, number):
             with suppress(KeyError):  # of a program that was killed
                 self.poll.unregister(file)

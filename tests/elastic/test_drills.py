@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import sys
+
 import pytest
 
-import tests.processes  # noqa: F401  # sets up the fork server that the drills share
 from hf_decentral.bench.drill.plan import Drill, Fault
 from hf_decentral.bench.drill.runner import run_drill
 from hf_decentral.errors import SettingsError
+from tests import warm
 
 pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(autouse=True)
+def warm_hosts(monkeypatch):
+    """Start the drills' fork server as a warm interpreter, so that no host imports torch."""
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    multiprocessing.set_executable(warm.PYTHON)
+    yield
+    multiprocessing.set_executable(sys.executable)
 
 
 def drill(*faults, **settings):
