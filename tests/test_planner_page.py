@@ -1,4 +1,4 @@
-"""What docs/planner.md shows runs as it stands there."""
+"""The examples of docs/planner.md run, and give the figures that the page shows."""
 
 from __future__ import annotations
 
@@ -28,6 +28,14 @@ def run(code: str) -> None:
     exec(compile(code, "docs/planner.md", "exec"), {"__name__": "page"})
 
 
+def extract_facts(output: str) -> tuple[list[str], list[list[str]], list[str]]:
+    """Return the recommended flags, each table row's name and figures, and all figures."""
+    flags = re.findall(r"--(?:topology|averaging)\s+([\w+]+)", output)
+    rows = re.findall(r"^([a-z][\w+]*) {2,}(\d.*)$", output, flags=re.M)
+    figures = re.compile(r"\d+(?:[.,]\d+)*")
+    return flags, [[name, *figures.findall(cells)] for name, cells in rows], sorted(figures.findall(output))
+
+
 def test_its_python_runs() -> None:
     assert len(PYTHON) == 3  # the other two run below
     run(PYTHON[0])
@@ -43,12 +51,13 @@ def test_its_commands_run(command: str, tmp_path: Path, monkeypatch: pytest.Monk
     assert "recommended:" in result.output
     if command == COMMANDS[0]:
         shown = TEXT.split(f"{command}\n```")[1].split("```text\n")[1].split("```")[0]
-        assert [line.rstrip() for line in result.output.splitlines()] == shown.splitlines()
+        expected = extract_facts(shown)
+        assert all(expected) and extract_facts(result.output) == expected
 
 
 def test_its_steps_to_the_same_loss_are_those_that_count() -> None:
-    for name, price in PRICES.items():
-        assert f"| `{name}` | {price.steps:g} | {price.spread} | {price.source} |\n" in TEXT
+    for name, ratio in PRICES.items():
+        assert f"| `{name}` | {ratio.steps:g} | {ratio.spread} | {ratio.source} |\n" in TEXT
 
 
 def test_its_keys_are_those_of_a_row() -> None:

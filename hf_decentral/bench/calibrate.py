@@ -190,13 +190,8 @@ def _add_overheads(
     settings = replace(settings, apart=len(set(measured.hosts)) == measured.workers)
     try:
         with translate_connection_errors():
-            workload, least = (
-                measured,
-                sum(
-                    predict_without_overhead(measured, name)[0]
-                    for _, name in _list_overhead_topologies(measured)
-                ),
-            )
+            workload, names = measured, [name for _, name in _list_overhead_topologies(measured)]
+            least = sum(predict_without_overhead(measured, name)[0] for name in names)
             least *= _WARMUP + _MIN_OVERHEAD_STEPS
             if least > _MAX_OVERHEAD_OVERRUN * seconds:
                 alone = _SOLO_STEPS * measured.cluster.law.mean

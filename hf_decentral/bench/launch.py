@@ -114,7 +114,7 @@ def run(
         how = f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
         raise LaunchError(
             f"worker {failed} {how}",
-            "expected exit code 0;  this worker's output is above, and the others were stopped",
+            "expected exit code 0; this worker's output is above, and the others were stopped",
             "fix the error above, or run `hf-decentral doctor` to check this machine",
         )
 

@@ -91,7 +91,7 @@ class Auto:
         ``largest`` is the parameter bytes of the run's largest optimizer, which a cluster file describes.
 
         Raises:
-            SettingsError: no topology supports the settings, or a file of another cluster or model.
+            SettingsError: no topology supports the settings, or the file is for another cluster or model.
         """
         self._largest = largest
         # Drop the trials of optimizers that were replaced.

@@ -136,7 +136,7 @@ class Law:
 
     @property
     def text(self) -> str:
-        """The distribution as a spec such as ``"lognormal(0.1, 0.3)"``, which :func:`law` parses."""
+        """The distribution as a spec that can be parsed again, such as ``"lognormal(0.1, 0.3)"``."""
         return f"{self.kind}({', '.join(f'{number:.9g}' for number in self.numbers)})"
 
     def scaled(self, factor: float) -> Law:

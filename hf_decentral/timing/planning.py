@@ -113,8 +113,8 @@ def plan(
     """Predict when All-Reduce and decentralized configurations reach the same loss, and recommend one.
 
     Args:
-        measured: the cluster, as calibrated (:func:`hf_decentral.timing.measured.read`) or as assumed
-            (:func:`hf_decentral.timing.assumed.assumed`).
+        measured: from a file (:func:`hf_decentral.timing.measured.read`) or
+            from nominal figures (:func:`hf_decentral.timing.assumed.assumed`).
         topologies: compare these with All-Reduce; None: the default ones.
         averagings: compare these averaging methods only; None: all formats and the measured codecs.
         steps: the length of the run, to predict its hours.
@@ -252,8 +252,8 @@ def _make_recommendation(
                 f"a step instead of {_format_step_time(baseline)}{more}{passed_over}",
             )
         reason = (
-            f"{called(row)} should gain {100 * (speedup - 1):.0f} % to the same loss, but these figures are "
-            f"so uncertain that it may also lose {100 * (1 - worst):.0f} %; calibrate to find out"
+            f"{called(row)} should gain {100 * (speedup - 1):.0f} % to the same loss, but these "
+            f"figures are so uncertain that it may also lose {100 * (1 - worst):.0f} %; calibrate to find out"
         )
         passed_over += (
             f". {called(row)} may be faster ({speedup:.2f} times), but within the uncertainty of these "

@@ -190,7 +190,7 @@ class TransferTimer:
         return bool(part.sources)
 
     def all_reduce(self, size: int) -> bool:
-        """All-reduce ``size`` bytes of float32 over all workers."""
+        """Sum ``size`` bytes of float32 over all workers."""
         dist.all_reduce(self._outbox[: size - size % 4].view(torch.float32))
         return True
 

@@ -129,7 +129,7 @@ def test_an_interrupted_benchmark_leaves_nothing(tmp_path: Path):
         (["--emulate-ms", "5", "--slow-worker", "4"], "from 0 to 3"),
     ],
 )
-def test_what_cannot_be_meant_is_told_before_a_worker_starts(
+def test_invalid_settings_are_refused_before_workers_start(
     words: list[str], told: str, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.delenv("RANK", raising=False)
@@ -146,7 +146,7 @@ def test_more_workers_than_memory(monkeypatch: pytest.MonkeyPatch):
         )
 
 
-def test_a_result_that_cannot_be_written_is_told_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_an_unwritable_output_is_refused_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("RANK", raising=False)
     with pytest.raises(DecentralizedError, match="cannot be written"):
         run("bench", ["--emulate-ms", "5", "--json", str(tmp_path)])
@@ -159,7 +159,7 @@ def test_flags_that_contradict_the_launcher(monkeypatch: pytest.MonkeyPatch):
         run("bench", ["--hosts", "4"])
 
 
-def test_an_error_is_told_without_a_traceback():
+def test_errors_have_no_traceback():
     done = subprocess.run(
         [*SCRIPT, "--link", "quick"], capture_output=True, text=True, env=environment(), timeout=120
     )
@@ -168,7 +168,7 @@ def test_an_error_is_told_without_a_traceback():
     assert "Traceback" not in done.stderr
 
 
-def test_help_teaches():
+def test_help_explains_the_flags():
     done = subprocess.run([*VERB, "--help"], capture_output=True, text=True, env=environment(), timeout=120)
     assert done.returncode == 0
     assert (

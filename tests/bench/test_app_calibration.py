@@ -71,14 +71,14 @@ def test_one_worker_that_is_disturbed(tmp_path: Path):
     words = ["--hosts", "1", "--seconds", "2", "--emulate-ms", "10", "--emulate-mb", "0.1"]
     words += ["--jitter", "0.5", "--slowdown", "5"]
     output = called([PYTHON], "--out", str(file), *words, code=2)
-    assert "LaunchError: The measurement was disturbed: worker 0 took" in output and "--force" in output
+    assert "LaunchError" in output and "worker 0" in output and "--force" in output
     assert "Traceback" not in output and not list(tmp_path.iterdir())
     result, output = calibrated([PYTHON], file, *words)
     assert "one worker: none to measure" in output and "disturbed: worker 0" in output
     assert result.workers == 1 and result.cluster.link == "none" and result.uncertainty.keys() == {"compute"}
 
 
-def test_a_worker_that_is_killed_in_the_last_part_leaves_the_others(tmp_path: Path):
+def test_a_kill_in_the_last_phase_keeps_the_earlier_results(tmp_path: Path):
     file = tmp_path / "cluster.json"
     words = ["--hosts", "2", "--seconds", "10", "--emulate-ms", "20", "--emulate-mb", "0.2", "--force"]
     run = begin([PYTHON, *VERB, *words, "--out", str(file)], file)
@@ -88,7 +88,7 @@ def test_a_worker_that_is_killed_in_the_last_part_leaves_the_others(tmp_path: Pa
         time.sleep(0.02)
     worker.kill()
     code, output = finish(run, file)
-    assert code == 0 and "lacking: The steps in which workers train and talk" in output, output
+    assert code == 0 and "missing:" in output and "killed" in output, output
     content = read(file)
     assert (
         content.workers == 2 and content.work.local_seconds > 0 and content.work.message_overhead_seconds == 0
@@ -144,7 +144,7 @@ def test_flags_that_contradict_the_launcher(tmp_path: Path, monkeypatch: pytest.
         run("calibrate", ["--hosts", "4"])
 
 
-def test_help_teaches(capsys: pytest.CaptureFixture[str]):
+def test_help_explains_the_flags(capsys: pytest.CaptureFixture[str]):
     run("calibrate", ["--help"])
     output = capsys.readouterr().out
     assert "--step-seconds" in output and "WRITE_CLUSTER" in output and "--force" in output

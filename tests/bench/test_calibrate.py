@@ -54,9 +54,7 @@ def longer(rank: int, hosts: tuple[int, ...]) -> dict[str, float]:
     ],
     ids=["two", "ring of three", "two hosts of two"],
 )
-def test_what_steps_take_longer_is_found_for_each_copy(
-    hosts: tuple[int, ...], expected: tuple[float | None, ...]
-):
+def test_overheads_are_measured_per_copy_sent(hosts: tuple[int, ...], expected: tuple[float | None, ...]):
     results = run(len(hosts), longer, hosts)
     assert all(item == results[0] for item in results)
     names = (

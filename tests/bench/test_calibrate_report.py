@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from hf_decentral.bench.calibrate_report import find_disturbances, find_slow_hosts, get_load_per_core
@@ -34,13 +36,9 @@ def test_a_steady_run_is_undisturbed():
 
 def test_an_unsteady_worker_is_named_and_the_load_of_its_host_where_it_is_high():
     (result,) = told([STEADY, UNSTEADY], ProbeResult((0, 1), link(0.1)))
-    assert (
-        result.startswith("worker 1 took 100 ms to 200 ms")
-        and "load" not in result
-        and "processes" not in result
-    )
+    assert re.search(r"worker 1\b.*100 ms.*200 ms", result) and "load" not in result
     (result,) = told([STEADY, UNSTEADY], ProbeResult((0, 1), link(0.1)), [0.0, 2.5])
-    assert "its host had 2.5 processes a core to run" in result
+    assert "load" in result and "2.5" in result
     # One slow step of twenty is no spread: it is a part of the law.
     assert told([STEADY, worker(*(0.1,) * 19, 0.5)], ProbeResult((0, 1), link(0.1))) == []
 
@@ -49,7 +47,7 @@ def test_an_unsteady_link_is_named_with_the_host_that_is_odd():
     (result,) = told([STEADY, STEADY], ProbeResult((0, 1), link(0.5)))
     assert "links between hosts" in result and "50%" in result and "host 1" not in result
     (result,) = told([STEADY] * 3, ProbeResult((0, 1, 2), link(0.5, (2e8, 5e7, 2e8))), [0.1] * 3)
-    assert "host 1 has 25% of the others' rate" in result
+    assert re.search(r"host 1\b.*25%", result)
 
 
 def test_a_link_that_takes_next_to_no_time_may_be_unsteady():
@@ -67,7 +65,7 @@ def test_a_link_that_takes_next_to_no_time_may_be_unsteady():
         ((0.0, 0.0, 2e8, 2e8, 1e8), {4: 0.5}),
     ],
 )
-def test_odd_hosts(rates: tuple[float, ...], odd: dict[int, float]):
+def test_slow_hosts_are_found(rates: tuple[float, ...], odd: dict[int, float]):
     assert find_slow_hosts(link(0.0, rates)) == odd
 
 

@@ -10,7 +10,7 @@ CPU = torch.device("cpu")
 MIB = 1 << 20
 
 
-def test_sockets_tell_what_they_sent():
+def test_socket_bytes_are_counted():
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as near,
@@ -44,7 +44,7 @@ def test_the_peak_is_seen_though_it_has_passed():
         assert 60 * MIB < peak.get_increase() < 80 * MIB
 
 
-def test_what_was_before_does_not_count():
+def test_reset_discards_the_earlier_peak():
     with release_freed_memory():
         peak = PeakMemory(CPU)
         passing = torch.ones(64 * MIB // 4)

@@ -18,7 +18,7 @@ from tests.warm import PYTHON
 GUIDE = (Path(__file__).parents[2] / "docs" / "benchmark.md").read_text(encoding="utf-8")
 
 
-def test_its_commands_can_be_meant():
+def test_its_commands_are_valid():
     blocks = re.findall(r"```bash\n(.*?)```", GUIDE, re.DOTALL)
     assert len(blocks) == 5
     for block in blocks:
@@ -29,7 +29,7 @@ def test_its_commands_can_be_meant():
         assert settings.step_seconds or settings.model in MODELS
 
 
-def test_it_tells_of_every_variant_model_key_and_column():
+def test_it_documents_every_variant_model_key_and_column():
     for name in (*TABLE, *MODELS, *KEYS - {"variant"}):
         assert f"`{name}`" in GUIDE or f"`{name}:" in GUIDE, name
     for heading, key, *_ in COLUMNS:

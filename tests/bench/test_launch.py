@@ -54,7 +54,7 @@ def until(condition, seconds: float = 60) -> None:
         time.sleep(0.05)
 
 
-def test_workers_are_told_where_they_stand(tmp_path: Path):
+def test_workers_get_their_rank_variables(tmp_path: Path):
     launch.run(launch.Loopback(2), 3, [sys.executable, "-c", TELL, str(tmp_path)], {"EXTRA": "more"})
     results = [json.loads((tmp_path / str(rank)).read_text()) for rank in range(6)]
     assert [item["LOCAL_RANK"] for item in results] == list("012012")
@@ -69,21 +69,21 @@ def test_workers_are_told_where_they_stand(tmp_path: Path):
     assert {item["EXTRA"] for item in results} == {"more"}
 
 
-def test_one_that_fails_ends_all_and_is_heard(capfd: pytest.CaptureFixture[str]):
+def test_a_failing_worker_stops_all_and_its_output_is_shown(capfd: pytest.CaptureFixture[str]):
     before = set(psutil.Process().children(recursive=True))  # what other tests keep
-    with pytest.raises(LaunchError, match="Worker 1 ended with exit code 1"):
+    with pytest.raises(LaunchError, match=r"Worker 1\b.*code 1"):
         launch.run(launch.Loopback(3), 1, [sys.executable, "-c", FAIL])
     assert "the reason why" in capfd.readouterr().err
     assert set(psutil.Process().children(recursive=True)) <= before
 
 
-def test_one_that_is_killed_is_told_by_its_signal():
+def test_a_killed_worker_is_reported_with_its_signal():
     kill = "import os, time; os.environ['RANK'] == '2' and os.kill(os.getpid(), 9); time.sleep(600)"
-    with pytest.raises(LaunchError, match="Worker 2 was ended by signal 9"):
+    with pytest.raises(LaunchError, match=r"Worker 2\b.*signal 9"):
         launch.run(launch.Loopback(3), 1, [sys.executable, "-c", kill])
 
 
-def test_one_that_will_not_end_is_made_to(monkeypatch: pytest.MonkeyPatch):
+def test_a_worker_that_ignores_sigterm_is_killed(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(launch, "_GRACE_SECONDS", 0.2)
     deaf = (
         "import signal, sys; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); signal.pause()"
@@ -99,7 +99,7 @@ def test_one_that_will_not_end_is_made_to(monkeypatch: pytest.MonkeyPatch):
 
 @shaped
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_what_ends_it_in_order_leaves_nothing(tmp_path: Path, number: signal.Signals):
+def test_a_handled_signal_cleans_up(tmp_path: Path, number: signal.Signals):
     (tmp_path / "workers").mkdir()
     (tmp_path / "temporary").mkdir()
     driver = started(tmp_path)

@@ -61,7 +61,7 @@ def test_blocks_of_two_workers(keep: bool):
         assert notes["ddp_tuned"]["bucket"] == best[0]
 
 
-def test_what_others_cannot_do_is_left_out_on_all_workers():
+def test_a_failing_third_party_variant_is_skipped_on_all_workers():
     # A ring of theirs needs an even number of workers.
     for samples, _, left_out, _ in run(3, benched, 3, True):
         assert list(left_out) == ["decent_dp:ring"]

@@ -28,7 +28,7 @@ def test_an_emulated_step_takes_its_time_and_gives_gradients():
     assert all(p.grad is not None and p.grad.abs().max() > 0 for p in model.parameters())
 
 
-def test_the_size_of_an_emulated_model_is_told_exactly():
+def test_the_size_of_an_emulated_model_is_exact():
     settings = Settings(step_seconds=1e-3, parameter_bytes=2e5)
     held = sum(4 * p.numel() for p in models.build_model(settings).parameters())
     assert models.count_parameter_bytes(settings) == held == pytest.approx(200_000, rel=0.02)

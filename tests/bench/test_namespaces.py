@@ -90,7 +90,7 @@ def test_nothing_stays_after_an_error():
 
 
 @shaped
-def test_nothing_stays_of_what_was_half_made(monkeypatch: pytest.MonkeyPatch):
+def test_a_failed_setup_is_cleaned_up(monkeypatch: pytest.MonkeyPatch):
     def refuse(device: str, rate: str) -> tuple[str, ...]:
         return ("tc", "qdisc", "add", "dev", device, "root", "nonsense")
 
@@ -101,7 +101,7 @@ def test_nothing_stays_of_what_was_half_made(monkeypatch: pytest.MonkeyPatch):
 
 
 @shaped
-def test_what_a_killed_one_left_is_removed_and_nothing_else():
+def test_only_stale_namespaces_are_removed():
     ended = subprocess.Popen(["true"])
     ended.wait()
     try:

@@ -29,7 +29,7 @@ def printed(table: object) -> str:
     return console.file.getvalue()  # type: ignore[attr-defined]
 
 
-def test_the_table_tells_units_and_leaves_out_what_nobody_knows():
+def test_the_table_shows_units_and_omits_empty_columns():
     output = printed(report.build_table(RESULT["cases"], "two hosts"))
     assert "500.0" in output and "1.00" in output
     assert "ddp_tuned (4mb)" in output
@@ -37,7 +37,7 @@ def test_the_table_tells_units_and_leaves_out_what_nobody_knows():
     assert "it / limit" in output
 
 
-def test_what_was_left_out_is_told(capsys: pytest.CaptureFixture[str]):
+def test_skipped_variants_are_listed(capsys: pytest.CaptureFixture[str]):
     report.print_result(RESULT)
     assert "left out: decent_dp:aer\n  It is not here." in capsys.readouterr().out
 
@@ -115,7 +115,7 @@ def test_bytes_are_a_mean_since_some_blocks_have_one_exchange_more():
     assert summarize_variants(given, ["8mbit", "8mbit"])[2]["sent_bytes"] == 3e6
 
 
-def test_what_nobody_counts_is_none():
+def test_uncounted_figures_are_none():
     given = raw()
     given["results"][1]["ring"][1][2] = (1.0, None, 0.1)
     assert summarize_variants(given, ["8mbit", "8mbit"])[2]["sent_bytes"] is None

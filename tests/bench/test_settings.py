@@ -74,7 +74,7 @@ def test_variants_with_commas_or_with_blanks():
         (CALIBRATE, "--seconds nan", "--seconds=nan"),
     ],
 )
-def test_what_cannot_be_meant(verb: str, words: str, expected: str):
+def test_invalid_arguments_are_refused(verb: str, words: str, expected: str):
     with pytest.raises(SettingsError) as error:
         read(verb, words.split())
     assert expected in str(error.value)

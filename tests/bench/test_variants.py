@@ -29,7 +29,7 @@ def test_a_name_is_read(name):
      "decent_dp:star", "aer+plain+plain", "rign", "aer+plane", "every(2, rign)", "every(2)", "none:1",
      "+plain", ""],
 )  # fmt: skip
-def test_what_is_no_variant(name):
+def test_invalid_variants_are_refused(name):
     with pytest.raises(SettingsError):
         parse_variants([name], 4)
 
@@ -39,7 +39,7 @@ def test_a_misspelt_name_offers_the_nearest():
         read("ddp_powersdg")
 
 
-def test_every_row_says_what_may_stand_behind_its_colon():
+def test_every_variant_describes_its_argument():
     for name, entry in TABLE.items():
         assert (entry.expected == "no argument") == (entry.argument == ""), name
 

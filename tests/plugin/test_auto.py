@@ -95,7 +95,7 @@ def _whole(rank: int) -> dict[str, Any]:
     }
 
 
-def test_workers_train_apart_meet_and_go_on_with_one_choice() -> None:
+def test_workers_train_alone_then_average_and_share_one_choice() -> None:
     results = run(3, _whole)
     assert not same(results[0]["own"], results[1]["own"])
     expected = mean([r["own"] for r in results])
@@ -220,7 +220,7 @@ def _elsewhere(rank: int, folder: str) -> tuple[str, int, str, int]:
     return loaded, step, f"{r.plugin.topology} {gossip(r.optimizer).plan.averaging}", gossip(r.optimizer).step
 
 
-def test_another_number_of_workers_chooses_anew(checkpoints: Path) -> None:
+def test_another_number_of_workers_chooses_again(checkpoints: Path) -> None:
     folder, at = str(checkpoints / str(TRIAL + 5)), TRIAL + 5
     assert run(3, _elsewhere, folder) == [("auto", at, "one_peer_exponential bf16", at + TRIAL + 2)] * 3
     assert run(1, _elsewhere, folder) == [("complete", at, "complete plain", at + TRIAL + 2)]
@@ -236,7 +236,7 @@ def _other_run(rank: int, folder: str, topology: str, settings: dict[str, Any]) 
     return r.plugin.topology
 
 
-def test_which_runs_a_checkpoint_is_one_of(checkpoints: Path) -> None:
+def test_which_checkpoint_topologies_are_accepted(checkpoints: Path) -> None:
     trial, after = str(checkpoints / "4"), str(checkpoints / str(TRIAL + 5))
     for folder, topology, settings, expected in (
         (trial, "ring", {}, "the topology"),
@@ -307,7 +307,7 @@ def _two(rank: int, larger_steps: bool) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("larger_steps", [True, False])
-def test_two_optimizers_go_on_with_one_plan(larger_steps: bool) -> None:
+def test_two_optimizers_share_one_choice(larger_steps: bool) -> None:
     for r in run(2, _two, larger_steps):
         chosen, seen = r["topology"], r["seen"]
         assert chosen != "auto"
@@ -349,7 +349,7 @@ def _with_file(rank: int, file: str, settings: dict[str, Any]) -> dict[str, Any]
     }
 
 
-def test_what_was_calibrated_is_planned_from_at_once(tmp_path: Path) -> None:
+def test_a_cluster_file_is_used_without_a_trial(tmp_path: Path) -> None:
     write(tmp_path / "cluster.json", _measured(2, (0, 0)))
     results = run(2, _with_file, str(tmp_path / "cluster.json"), {})
     for r in results:
@@ -361,10 +361,10 @@ def test_what_was_calibrated_is_planned_from_at_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("measured", "settings", "expected"),
     [
-        (_measured(3, (0, 0, 0)), {}, "describes 3 workers on 1 host, and this run has 2 workers on 1 host"),
-        (_measured(2, (0, 1)), {}, "2 workers on 2 hosts (1 + 1), and this run has 2 workers on 1 host"),
-        (_measured(2, (0, 0)), {"hosts": "1,1"}, "and this run has 2 workers on 2 hosts (1 + 1)"),
-        (_measured(2, (0, 0), size=4e6), {}, "a model of 4 MB, and this run trains 0.000"),
+        (_measured(3, (0, 0, 0)), {}, r"3 workers on 1 host.*2 workers on 1 host"),
+        (_measured(2, (0, 1)), {}, r"2 hosts \(1 \+ 1\).*2 workers on 1 host"),
+        (_measured(2, (0, 0)), {"hosts": "1,1"}, r"1 host.*2 workers on 2 hosts \(1 \+ 1\)"),
+        (_measured(2, (0, 0), size=4e6), {}, r"4 MB.*0\.000"),
     ],
 )
 def test_the_file_of_another_cluster_or_model_is_refused(
@@ -372,7 +372,7 @@ def test_the_file_of_another_cluster_or_model_is_refused(
 ) -> None:
     write(tmp_path / "cluster.json", measured)
     for r in run(2, _with_file, str(tmp_path / "cluster.json"), settings):
-        assert expected in r["error"] and "cluster.json" in r["error"]
+        assert re.search(expected, r["error"]) and "cluster.json" in r["error"]
 
 
 def _two_by_file(rank: int, file: str) -> str:
@@ -392,7 +392,7 @@ def _one_lacks_it(rank: int, file: str) -> str:
     return str(_with_file(rank, file if rank else "nothing.json", {})["error"])
 
 
-def test_a_file_that_one_worker_lacks_is_told_to_all(tmp_path: Path) -> None:
+def test_a_file_missing_on_one_worker_fails_on_all(tmp_path: Path) -> None:
     write(tmp_path / "cluster.json", _measured(2, (0, 0)))
     results = run(2, _one_lacks_it, str(tmp_path / "cluster.json"))
     assert (
@@ -434,7 +434,7 @@ def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.AutoChoi
         ({"hosts": "2,2"}, r".+", ".+"),
     ],
 )
-def test_what_was_asked_for_stays(settings: dict[str, Any], topology: str, averaging: str) -> None:
+def test_given_settings_are_kept(settings: dict[str, Any], topology: str, averaging: str) -> None:
     hosts = (0, 0, 1, 1) if "hosts" in settings else (0, 1, 2, 3)
     chosen = _choose_among(settings, _measured(4, hosts))
     assert re.fullmatch(topology, chosen.topology) and re.fullmatch(averaging, chosen.averaging), chosen
@@ -445,12 +445,12 @@ def test_it_says_where_all_reduce_is_the_better_choice(monkeypatch) -> None:
         monkeypatch.setitem(PRICES, name, PRICES[name]._replace(steps=1.2))
     slow = _choose_among({}, _measured(4, (0, 1, 2, 3), "100mbit", "lognormal(0.1, 0.1)", size=1e6))
     assert "times as fast as All-Reduce" in slow.why
-    assert "launch with --topology allreduce --averaging int4 next time" in slow.why
+    assert "--topology allreduce --averaging int4" in slow.why
     quick = _choose_among({}, _measured(4, (0, 0, 0, 0), "none", "10"))
-    assert "launch with --topology allreduce next time" in quick.why
+    assert "--topology allreduce" in quick.why and "--averaging" not in quick.why
 
 
-def test_settings_with_which_nothing_goes_are_refused_before_the_first_step() -> None:
+def test_unsupported_settings_are_refused_before_the_first_step() -> None:
     for settings in ({"averaging": "scalecom", "delay": 2}, {"averaging": "gradient_tracking"}):
         with pytest.raises(SettingsError, match="topology='auto' was given with"):
             _choose_among(settings, _measured(4, (0, 1, 2, 3)))

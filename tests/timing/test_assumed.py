@@ -59,7 +59,7 @@ def test_spread(cv):
         ({"link": None}, "--link"),
     ],
 )
-def test_what_is_needed_is_asked_for(changes, lacks):
+def test_missing_figures_are_named(changes, lacks):
     with pytest.raises(SettingsError, match=lacks):
         assumed(replace(FIGURES, **changes))
 
@@ -69,12 +69,12 @@ def test_one_worker_needs_no_link():
 
 
 @pytest.mark.parametrize("changes", [{"hosts": 0}, {"workers_per_host": -1}, {"hosts": 5000}])
-def test_numbers_that_cannot_be_meant(changes):
+def test_figures_out_of_range_are_refused(changes):
     with pytest.raises(SettingsError):
         assumed(replace(FIGURES, **changes))
 
 
-def test_nothing_instead_is_what_was_measured():
+def test_without_overrides_the_measurement_is_unchanged():
     measured = cluster(hosts=2, each=2, codings=CODINGS)
     same, notes = instead(measured, Figures())
     assert same == replace(measured, cluster=replace(measured.cluster, compute="constant(0.246)"))
@@ -106,7 +106,7 @@ def test_links_that_were_not_measured_are_asked_for():
     assert more.cluster.inside == "160gbit"
 
 
-def test_uneven_hosts_must_be_laid_out_anew():
+def test_uneven_hosts_need_a_full_layout():
     uneven = replace(cluster(hosts=3), cluster=replace(cluster(hosts=3).cluster, hosts=(0, 0, 1)))
     with pytest.raises(SettingsError, match="2,1"):
         instead(uneven, Figures(hosts=4))
@@ -125,7 +125,7 @@ def test_another_model_needs_its_step():
     assert result.uncertainty["compute"] == UNCERTAINTY["compute"]
 
 
-def test_codes_of_another_dtype_are_not_those_that_were_measured():
+def test_another_dtype_drops_the_measured_codec_costs():
     """Eight bits are a quarter of float32 and half of bfloat16."""
     result, _ = instead(
         cluster(codings=CODINGS), Figures(parameter_bytes=40e6, step_seconds=0.5, dtype="bfloat16")

@@ -34,7 +34,7 @@ def test_every_method_can_be_counted(name):
     assert 0 <= result.remaining < 1
 
 
-def test_half_precision_makes_the_share_of_the_same_codes_larger():
+def test_half_precision_raises_the_payload_share():
     assert measure_payload("int8", torch.bfloat16).share == pytest.approx(2 * measure_payload("int8").share)
     assert dtype_of(cluster(about={"dtype": "torch.bfloat16"})) is torch.bfloat16
     assert dtype_of(cluster()) is torch.float32

@@ -59,7 +59,7 @@ def test_the_recursion(order: str, name: str, link: str):
 
 
 @pytest.mark.parametrize("compute", [0.5, 3.0])
-def test_equal_workers_take_the_longer_of_computing_and_talking(compute: float):
+def test_equal_workers_take_the_longer_of_compute_and_communication(compute: float):
     cluster = Cluster(str(compute), link="8mbit", latency=0.1)
     ring = topology.build("ring", 6)
     assert clock_of(cluster, ring, "awc", 50).seconds == pytest.approx(50 * max(compute, 2.1))
@@ -67,7 +67,7 @@ def test_equal_workers_take_the_longer_of_computing_and_talking(compute: float):
         assert clock_of(cluster, ring, order, 50).seconds == pytest.approx(50 * (compute + 2.1))
 
 
-def test_hearing_fewer_is_never_slower_path_by_path():
+def test_fewer_senders_are_never_slower_path_by_path():
     orders = {"ring": "awc", "complete": "awc", "barrier": "atc"}
     results = {name: Clock(NOISY, 8, order) for name, order in orders.items()}
     ring, everybody = topology.build("ring", 8)(0), topology.build("complete", 8)(0)
@@ -91,7 +91,7 @@ def test_a_straggler_sets_the_pace_of_everybody_it_is_connected_to():
     assert clock.times.min() >= 250 - 4 * 2.5  # at most so many steps ahead as it is away
 
 
-def test_rare_exchanges_may_travel_behind_several_steps():
+def test_rare_exchanges_may_overlap_several_steps():
     cluster = Cluster("1", link="8mbit")
     rounds = topology.every(3, topology.build("one_peer_exponential", 4))
     assert clock_of(cluster, rounds, "atc", 30).seconds == 10 * (3 + 1)
@@ -116,7 +116,7 @@ def test_nobody_waits_in_idle_rounds():
 
 
 @pytest.mark.parametrize("order", ["awc", "atc", "cta"])
-def test_a_clock_goes_on_where_it_stood(order: str):
+def test_a_restored_clock_continues_exactly(order: str):
     cluster, rounds = Cluster("lognormal(1, 0.5)", link="8mbit"), topology.build("one_peer_exponential", 6)
     late_by = 0 if order == "cta" else 1
     whole, half_clock = (clock_of(cluster, rounds, order, steps, 3, late_by) for steps in (30, 15))
@@ -158,7 +158,7 @@ def test_hosts_and_shards_enter():
     assert clock.seconds == pytest.approx(1.501)
 
 
-def test_what_travels_one_after_the_other_adds_up_and_what_travels_at_once_does_not():
+def test_sequential_phases_add_up_and_concurrent_transfers_do_not():
     clock = Clock(Cluster("1", link="8mbit", latency=0.5), 4, "atc")
     pair = Sent(topology.build("one_peer_exponential", 4)(0), P)
     clock.advance(clock.exchange([[pair], [pair]]))
@@ -179,7 +179,7 @@ def test_a_late_exchange_hides_behind_steps_that_adapt_before_they_combine():
     assert clock_of(cluster, rounds, "atc", 42, late_by=2).seconds == 42
 
 
-def test_what_cannot_be_meant():
+def test_invalid_arguments_are_refused():
     with pytest.raises(SettingsError, match="'act'"):
         Clock(Cluster(), 4, "act")
     with pytest.raises(SettingsError, match="workers"):

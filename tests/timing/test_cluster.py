@@ -25,14 +25,14 @@ LAWS = ["0.1", "constant(0.1)", "gaussian(0.1, 0.02)", "exponential(0.05, 0.05)"
         ("lognormal(0.1, 0)", Law("lognormal", (0.1, 0.0))),
     ],
 )
-def test_a_law_is_a_number_or_a_name_with_numbers(text: str, read: Law):
+def test_a_distribution_is_a_number_or_a_name_with_parameters(text: str, read: Law):
     assert law(text) == read
 
 
 @pytest.mark.parametrize(
     "text", ["", "fast", "-1", "gaussian", "gaussian()", "nan", "inf", "0.1s", "0.1, 0.2"]
 )
-def test_what_is_no_law_is_told_what_one_looks_like(text: str):
+def test_a_malformed_distribution_gets_an_example(text: str):
     with pytest.raises(SettingsError) as error:
         law(text)
     kinds = ("constant", "exponential", "gaussian", "lognormal", "empirical")
@@ -117,7 +117,7 @@ def test_a_straggler_is_slow_by_its_factor():
         {"compute": "soon"},
     ],
 )
-def test_a_cluster_that_cannot_be_meant(wrong: dict):
+def test_an_invalid_cluster_is_refused(wrong: dict):
     with pytest.raises(SettingsError):
         Cluster(**wrong)
 

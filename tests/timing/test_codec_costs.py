@@ -32,7 +32,7 @@ def test_a_handful_of_parameters():
     assert all(coding.payload > 0 for coding in result.codings.values())
 
 
-def test_codes_of_half_precision_are_a_larger_share_of_it():
+def test_half_precision_raises_the_payload_share():
     """As the planner counts them where they were not measured."""
     result = measure_codec_costs(2_000_000, torch.device("cpu"), seconds=0.2, dtype=torch.bfloat16)
     for name, coding in result.codings.items():

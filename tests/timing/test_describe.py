@@ -116,7 +116,7 @@ def test_who_is_as_fast_as_the_others(seconds: tuple[float, ...], jitter: float)
     assert find_slow_workers(times(*seconds, jitter=jitter)) == {}
 
 
-def test_who_is_always_faster_is_no_luck():
+def test_a_consistently_faster_worker_is_found():
     seconds = (0.1, 0.05, 0.05, 0.1, 0.1, 0.05, 0.1, 0.1)
     result = describe_cluster(
         [steps(second, jitter=0.002) for second in seconds], ProbeResult(tuple(range(8)))
@@ -128,11 +128,11 @@ def test_who_is_always_faster_is_no_luck():
     assert simulate_timing(result, Method(build("ring", 8), order="awc")).step_seconds > 0.97 * saved
 
 
-def test_small_differences_that_last_are_no_luck_either():
+def test_small_consistent_differences_are_found():
     assert set(find_slow_workers(times(0.1, 0.103, 0.097, 0.1, jitter=0.003))) == {1, 2}
 
 
-def test_common_luck_is_seen_and_chance_is_not():
+def test_only_significant_correlation_is_reported():
     common = RNG.standard_normal(2_000)
     own = RNG.standard_normal((3, 2_000))
     shared = 0.1 * np.exp(0.1 * (np.sqrt(0.6) * common + np.sqrt(0.4) * own))
@@ -142,7 +142,7 @@ def test_common_luck_is_seen_and_chance_is_not():
     assert estimate_correlation([(0.1,) * 20, (0.1,) * 20]) == 0.0
 
 
-def test_how_sure_a_mean_is():
+def test_uncertainty_of_the_mean():
     assert estimate_uncertainty([(0.1,) * 20]) == 0.0
     drifting = tuple(np.linspace(0.1, 0.2, 50))
     assert 0.1 < estimate_uncertainty([drifting]) < 0.3
@@ -157,7 +157,7 @@ def test_small_gradients_are_taken_together_and_none_is_lost():
     assert group_gradients((), 0.3) == EVEN
 
 
-def test_forward_where_nothing_told():
+def test_the_default_forward_share():
     blind = StepSummary((0.1,), (0.0,), None, ((0.5, 8), (0.2, 8)), 16)
     assert estimate_forward_share([blind]) == 0.2  # no gradient comes before backward
     assert estimate_forward_share([StepSummary((0.1,), (0.0,), None, ((0.9, 8),), 8)]) == pytest.approx(1 / 3)
@@ -247,7 +247,7 @@ def test_few_samples():
 
 
 @given(st.lists(st.floats(1e-6, 1e6), min_size=1, max_size=60), st.randoms())
-def test_whatever_was_measured_has_a_law(samples: list[float], chance):
+def test_any_sample_can_be_fitted(samples: list[float], chance):
     text = fit_distribution(samples)
     result = law(text)
     shuffled = samples.copy()
@@ -270,6 +270,6 @@ def test_whatever_was_measured_has_a_law(samples: list[float], chance):
         ([math.nan, 1.0], "Nan"),
     ],
 )
-def test_what_is_no_time_is_refused(samples: list[float], told: str):
+def test_invalid_times_are_refused(samples: list[float], told: str):
     with pytest.raises(SettingsError, match=told):
         fit_distribution(samples)

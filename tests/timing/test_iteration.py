@@ -87,7 +87,7 @@ def test_idle_rounds_and_half_duplex_are_the_clock_too(order: str, late_by: int)
     sparse=st.sampled_from(["one_peer_exponential", "base_graph", "random_matching"]),
     pieces=st.integers(1, 5),
 )
-def test_hearing_fewer_is_never_slower_on_the_same_draws(workers, seed, text, sparse, pieces):
+def test_fewer_senders_are_never_slower_on_the_same_draws(workers, seed, text, sparse, pieces):
     """With links that cost a sparse round no more than a mean of all: here none do."""
     measured = [Cluster(text), Work(P, local_seconds=0.05, combine_seconds=0.0)]
     methods = [
@@ -230,7 +230,7 @@ def test_what_does_not_hide_adds_up():
         assert result == pytest.approx(0.1 + 0.6 + 0.05 + 1.0 + 0.1)
 
 
-def test_codes_are_made_and_read_one_after_the_other():
+def test_gossip_encodes_and_decodes_in_sequence():
     cluster, coding = Cluster("0.1", link="8mbit", latency=0.05), CompressionCost(0.25, 0.3, 0.2)
     result = simulate_timing(
         Measured(8, cluster, Work(P)), Method(topology.build("ring", 8), coding, P, "awc")
@@ -240,7 +240,7 @@ def test_codes_are_made_and_read_one_after_the_other():
     assert result.sent_bytes == 2 * 0.25 * P
 
 
-def test_codes_of_gradients_are_made_and_read_behind_backward():
+def test_quantization_overlaps_with_backward():
     """With eight buckets the wire takes them one after the other; the last one is encoded after backward."""
     cluster, coding = Cluster("0.9", link="8mbit"), CompressionCost(0.125, 0.08, 0.16)
     work = Work(8 * MIB, forward_share=1 / 3, pieces=tuple(((k + 1) / 8, 1 / 8) for k in range(8)))
@@ -252,7 +252,7 @@ def test_codes_of_gradients_are_made_and_read_behind_backward():
     assert result.step_seconds == pytest.approx(0.3 + 0.075 + 0.01 + sent / 1e6 + 0.02)
 
 
-def test_codes_of_a_large_bucket_travel_in_pieces():
+def test_a_large_quantized_bucket_is_sent_in_chunks():
     """All gradients are ready at the end of backward; one piece is encoded while others are on the wire."""
     cluster, coding = Cluster("0.9", link="8mbit"), CompressionCost(0.125, 0.08, 0.16)
     work = Work(8 * MIB, pieces=((1.0, 1.0),))
@@ -260,7 +260,7 @@ def test_codes_of_a_large_bucket_travel_in_pieces():
     assert result.step_seconds == pytest.approx(0.9 + 0.01 + result.sent_bytes / 1e6 + 0.02)
 
 
-def test_codes_of_gradients_go_between_hosts_only():
+def test_gradients_are_quantized_only_between_hosts():
     """Sums inside are exact: all bytes go around twice."""
     cluster = Cluster("0.1", link="8mbit", hosts=(0, 0, 1, 1), inside="80mbit")
     costs = quantized_all_reduce_costs(cluster, 4, 0.125)

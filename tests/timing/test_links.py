@@ -47,7 +47,7 @@ def test_a_mean_of_many_is_one_ring_all_reduce():
     assert arrivals(NETWORK, topology.build("complete", 4)(0), ready) == pytest.approx([7 + expected] * 4)
 
 
-def test_codes_travel_to_everybody():
+def test_encoded_payloads_go_to_each_receiver():
     assert arrivals(NETWORK, topology.build("complete", 4)(0), coded=True) == [3 + L] * 4
 
 
@@ -60,7 +60,7 @@ def test_the_middle_of_a_star_is_what_all_wait_for():
     assert arrivals(NETWORK, Round.from_matrix(weights)) == [4 + L] * 5
 
 
-def test_a_directed_round_lets_nobody_wait_for_its_hearers():
+def test_senders_of_a_directed_round_do_not_wait():
     round = Round.from_matrix(torch.tensor([[1.0, 0.0], [0.5, 0.5]]))
     assert arrivals(NETWORK, round, [0.0, 4.0]) == [-np.inf, 5 + L]
     assert arrivals(NETWORK, round, [4.0, 0.0]) == [-np.inf, 5 + L]
@@ -96,7 +96,7 @@ def test_shards_leave_a_host_once():
     ("name", "workers"),
     [(name, n) for name, entry in topology.TABLE.items() for n in (1, 2, 5, 8) if entry.serves(n)],
 )
-def test_whoever_hears_somebody_hears_in_finite_time(name: str, workers: int):
+def test_every_receiver_has_a_finite_arrival_time(name: str, workers: int):
     for round in topology.build(name, workers).rounds():
         for cluster in (NETWORK, Cluster()):
             result = arrivals(cluster, round)

@@ -184,12 +184,12 @@ def test_what_is_no_such_file_is_refused(text: str | bytes, tmp_path: Path):
         {"pieces": ((1.5, 1.0),)},
     ],
 )
-def test_work_that_cannot_be(wrong: dict[str, Any]):
+def test_invalid_work_is_refused(wrong: dict[str, Any]):
     with pytest.raises(SettingsError):
         Work(**{"parameter_bytes": 1.0, **wrong})
 
 
-def test_nobody_is_no_cluster():
+def test_zero_workers_are_refused():
     with pytest.raises(SettingsError, match="workers"):
         Measured(0, Cluster(), Work(1.0))
 

@@ -50,7 +50,7 @@ def test_gradients_have_an_overhead_of_their_own():
     assert step(None) == pytest.approx(1.07)
 
 
-def test_codes_are_messages_and_shorter():
+def test_encoded_payloads_are_smaller_messages():
     assert step("complete", coding=CompressionCost(0.25)) == pytest.approx(1 + 0.02 * 3 * 0.25)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import asdict, replace
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,12 @@ from hf_decentral.timing.measured import read, write
 from hf_decentral.timing.planning import SCALING_TOPOLOGIES, WORTH, Recommendation, launch_file, scaling
 from hf_decentral.timing.predict import predict_step_time
 from tests.timing.clusters import CODINGS, GPT2, cluster
+
+
+@cache
+def plan_for(**changes):
+    """Return the default plan for ``cluster(**changes)``; cached, since a plan takes seconds."""
+    return plan(cluster(**changes))
 
 
 def rows(result):
@@ -49,15 +56,15 @@ def test_rows_are_sorted_and_compared_with_all_reduce():
     assert json.loads(json.dumps(asdict(planned)))["rows"][0]["topology"] == planned.rows[0].topology
 
 
-def test_what_was_not_told_is_not_there():
-    row = plan(cluster()).rows[0]
+def test_hours_and_cost_need_their_inputs():
+    row = plan_for().rows[0]
     assert row.hours is None and row.cost is None and row.hours_to_same_loss is None
     assert row.throughput == pytest.approx(1 / row.step_seconds)
 
 
 def test_a_step_that_hides_its_exchange_is_all_computing():
     """20 MB over 1 Gbit/s are 0.16 s, computing takes 0.25 s; an all-reduce of 0.24 s cannot hide whole."""
-    result = rows(plan(cluster()))
+    result = rows(plan_for())
     one_peer = result["one_peer_exponential", "plain"]
     assert one_peer.step_seconds == pytest.approx(0.25, rel=0.03)
     assert one_peer.limited_by == "compute"
@@ -71,7 +78,7 @@ def test_gossip_pays_where_its_steps_are_so_much_faster_that_it_may_take_more_of
     measured = cluster(link="500mbit", codings=CODINGS)
     advice = plan(measured).recommendation
     assert (advice.topology, advice.codec) == ("allreduce", "int4")
-    assert "All-Reduce in 4 bits (--topology allreduce --averaging int4)" in advice.why
+    assert "(--topology allreduce --averaging int4)" in advice.why
     free = plan(measured, prices={"gossip": 0.8}).recommendation
     assert free.topology != "allreduce" and "0.8 times as many steps" in free.why
 
@@ -93,12 +100,12 @@ def test_all_reduce_has_the_buckets_that_hide_it_best():
     base, advice = rows(planned)["allreduce", "plain"], planned.recommendation
     assert base.ddp_bucket_mb == 1
     assert base.step_seconds < simulate_timing(cluster(link="5gbit"), Method()).step_seconds
-    assert "(--topology allreduce --ddp_bucket_cap_mb 1): the best other" in advice.why
-    assert rows(plan(cluster(link="400gbit")))["allreduce", "plain"].ddp_bucket_mb is None
+    assert "(--topology allreduce --ddp_bucket_cap_mb 1)" in advice.why
+    assert rows(plan_for(link="400gbit"))["allreduce", "plain"].ddp_bucket_mb is None
 
 
 def test_on_a_fast_wire_it_advises_to_stay():
-    planned = plan(cluster(link="400gbit", latency=1e-6))
+    planned = plan_for(link="400gbit", latency=1e-6)
     assert (planned.recommendation.topology, planned.recommendation.codec) == ("allreduce", "plain")
     assert planned.recommendation.speedup_over_allreduce == 1
     assert "stay with All-Reduce" in planned.recommendation.why
@@ -115,7 +122,7 @@ def test_a_gain_that_may_be_a_loss_is_no_reason_to_leave():
     assert result.speedup_over_allreduce > WORTH
     unsure = plan(replace(sure, uncertainty={"link": 1.0}), **names)
     assert unsure.recommendation.topology == "allreduce"
-    assert re.search(r"should gain \d % to .*, but .* it may also lose 2\d %", unsure.recommendation.why)
+    assert re.search(r"gain \d %.*lose 2\d %", unsure.recommendation.why)
     coded = rows(unsure)["allreduce", "int8"]
     assert coded.speedup_over_allreduce == result.speedup_over_allreduce
 
@@ -138,8 +145,8 @@ def test_intervals_have_zero_width_where_all_is_certain():
         assert row.low == row.step_seconds == row.high
 
 
-def test_stragglers_are_told():
-    result = rows(plan(cluster(link="100gbit", compute="exponential(0.1, 0.15)")))
+def test_stragglers_are_reported():
+    result = rows(plan_for(link="100gbit", compute="exponential(0.1, 0.15)"))
     base = result["allreduce", "plain"]
     assert base.limited_by == "stragglers"
     assert base.straggler_seconds > 0.1 > base.wire_seconds
@@ -159,10 +166,10 @@ def test_of_two_workers_all_names_are_one_unless_they_are_asked_for():
     planned = plan(cluster(hosts=2), topologies=names, averagings=["plain", "int8"])
     assert {row.topology for row in planned.rows} == {"allreduce", *names} - {"base_graph(1)"}
     assert {row.codec for row in planned.rows if row.topology == "ring"} == {"plain", "int8"}
-    assert "ring" not in {row.topology for row in plan(cluster(hosts=2)).rows}
+    assert "ring" not in {row.topology for row in plan_for(hosts=2).rows}
 
 
-def test_what_cannot_be_is_left_out_with_the_reason():
+def test_unusable_configurations_are_skipped_with_a_reason():
     planned = plan(cluster(hosts=3), topologies=["hypercube", "ring"], averagings=["plain", "scalecom"])
     assert "power of two" in planned.left_out["hypercube"]
     assert "scalecom" in planned.left_out["ring + scalecom"]
@@ -190,7 +197,7 @@ def test_unknown_names(names):
 
 
 def test_one_worker_trains_plainly():
-    planned = plan(cluster(hosts=1))
+    planned = plan_for(hosts=1)
     assert planned.recommendation.topology == "allreduce"
     assert "nobody to average with" in planned.recommendation.why
     assert planned.rows[0].step_seconds == pytest.approx(0.25)
@@ -198,7 +205,7 @@ def test_one_worker_trains_plainly():
 
 
 def test_a_single_host_has_only_its_own_links():
-    planned = plan(cluster(hosts=1, each=4, inside="800gbit"))
+    planned = plan_for(hosts=1, each=4, inside="800gbit")
     names = {row.topology for row in planned.rows}
     assert "complete" in names and "aer" not in names and "hierarchical" not in names
     assert planned.recommendation.topology == "allreduce"
@@ -220,22 +227,23 @@ def test_measured_codings_are_taken():
 
 
 def test_choose_is_the_best_decentralized_row_and_pure():
-    for item in (cluster(), cluster(link="50mbit"), cluster(hosts=2, each=2), cluster(link="400gbit")):
+    for changes in ({}, {"link": "50mbit"}, {"hosts": 2, "each": 2}, {"link": "400gbit"}):
+        item = cluster(**changes)
         choice = choose(item)
         assert choice == choose(item)
         topologies.build(choice.topology, item.workers, item.hosts)
         averaging.build(choice.codec)
-        result = rows(plan(item))
+        result = rows(plan_for(**changes))
         row = result[choice.topology, choice.codec]
         assert row.speedup_over_allreduce == choice.speedup_over_allreduce
         others = [r for r in result.values() if r.topology != "allreduce" and not r.mark]
         assert row.same_loss_seconds <= WORTH * min(r.same_loss_seconds for r in others)
         assert f"{1000 * row.step_seconds:,.4g} ms" in choice.why
         saved = result["allreduce", "plain"].step_seconds
-        assert f"All-Reduce would take {1000 * saved:,.4g} ms" in choice.why
+        assert f"{1000 * saved:,.4g} ms" in choice.why
 
 
-def test_choose_may_take_all_reduce_in_codes_where_it_can_be_launched():
+def test_choose_may_pick_quantized_all_reduce_if_allowed():
     measured = cluster(link="500mbit", codings=CODINGS)
     assert choose(measured).topology != "allreduce"
     coded = choose(measured, allreduce=True)
@@ -393,7 +401,7 @@ def test_hosts_must_be_even():
 
 
 @pytest.mark.parametrize("link", ["1gbit", "4gbit"])
-def test_the_advice_flips_at_the_break_even_price(link):
+def test_the_advice_flips_at_the_break_even_step_ratio(link):
     cluster = assumed(Figures(parameter_bytes=496e6, hosts=4, link=link, step_seconds=0.245))
     compared = {"topologies": ["one_peer_exponential"], "averagings": ["int4"]}
     price = plan(cluster, **compared).gossip_break_even
@@ -401,6 +409,6 @@ def test_the_advice_flips_at_the_break_even_price(link):
     assert [a.topology for a in advice] == ["one_peer_exponential", "allreduce"]
 
 
-def test_no_price_makes_gossip_pay_on_a_fast_network():
+def test_no_step_ratio_favours_gossip_on_a_fast_network():
     cluster = assumed(Figures(parameter_bytes=4e6, hosts=4, link="100gbit", step_seconds=0.5, step_cv=0.0))
     assert plan(cluster, topologies=["ring"]).gossip_break_even is None

@@ -33,7 +33,7 @@ def built(name: str, workers: int):
 
 
 @pytest.mark.parametrize("rows", [1_000, 1_000_000])
-def test_codes_of_gradients_travel_in_the_pieces_of_the_engine(rows):
+def test_quantized_gradients_use_the_chunk_size_of_the_engine(rows):
     model = nn.Linear(rows, 124, bias=False, device="meta")
     coded = build_method(cluster(parameter_bytes=4 * 124 * rows), Candidate(ALLREDUCE, "int4"))
     assert coded.bucket_bytes == pytest.approx(

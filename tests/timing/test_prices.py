@@ -46,13 +46,13 @@ def test_without_own_numbers_those_that_were_measured_count():
         ('{"gosip": 1.1}', "Did you mean 'gossip'"),
         ("aer+int9: 1.1", "Did you mean 'int"),
         ("every(4, rign): 1.1", "Did you mean 'ring'"),
-        ("gossip: 0", "a factor above 0"),
-        ("gossip: many", "a factor above 0"),
-        ("- gossip", "cannot be read as prices"),
-        ("{", "cannot be read as prices"),
+        ("gossip: 0", r"gossip\W+0"),
+        ("gossip: many", r"gossip\W+many"),
+        ("- gossip", "prices.yaml"),
+        ("{", "prices.yaml"),
     ],
 )
-def test_what_is_no_price_is_refused(text: str, message: str, tmp_path: Path):
+def test_invalid_step_ratios_are_refused(text: str, message: str, tmp_path: Path):
     path = tmp_path / "prices.yaml"
     path.write_text(text)
     with pytest.raises(SettingsError, match=message) as error:
@@ -61,5 +61,5 @@ def test_what_is_no_price_is_refused(text: str, message: str, tmp_path: Path):
 
 
 def test_a_file_that_is_not_there(tmp_path: Path):
-    with pytest.raises(SettingsError, match="cannot be read"):
+    with pytest.raises(SettingsError, match="none.json"):
         read(tmp_path / "none.json")

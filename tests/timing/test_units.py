@@ -55,7 +55,7 @@ def test_links_that_nothing_slows_down():
 
 
 @pytest.mark.parametrize("text", ["25GB/s", "25gb", "25Gb", "25 GBps", "25gb/s", "25gbyte", "25GiB/s"])
-def test_bytes_are_asked_back(text):
+def test_rates_in_bytes_are_refused(text):
     with pytest.raises(SettingsError, match="200gbit") as error:
         units.link("--link", text)
     assert "Did you mean 25gbit, or 200gbit?" in str(error.value)
@@ -68,7 +68,7 @@ def test_no_links(text):
 
 
 @pytest.mark.parametrize(("text", "meant"), [("5000gbit", "5gbit"), ("0.5kbit", "gbit"), ("4tbit", "4gbit")])
-def test_implausible_links_are_asked_back(text, meant):
+def test_implausible_rates_are_refused(text, meant):
     with pytest.raises(SettingsError, match=rf"mean {meant}\?"):
         units.link("--link", text)
 
@@ -92,6 +92,6 @@ def test_a_rate_is_a_number_and_a_unit(typed, bits):
     "typed",
     ["", "fast", "200", "200mb", "200 mbit", "-1mbit", "0mbit", "1e3mbit", "200mbit; ls", "None", "2Gbit"],
 )
-def test_what_is_no_rate_is_told_what_one_looks_like(typed):
+def test_a_malformed_rate_gets_an_example(typed):
     with pytest.raises(SettingsError, match="200mbit"):
         bits_per_second(typed)
