@@ -11,9 +11,7 @@ from hf_decentral.timing.codec_costs import METHODS, measure_codec_costs
 
 def test_every_method_is_timed_and_its_payload_is_that_of_its_codec():
     calls = []
-    result = measure_codec_costs(
-        2_000_000, torch.device("cpu"), seconds=0.3, together=lambda: calls.append(1)
-    )
+    result = measure_codec_costs(2_000_000, torch.device("cpu"), seconds=0.3, barrier=lambda: calls.append(1))
     assert result.combine_seconds > 0 and len(calls) == 1 + len(METHODS)
     assert list(result.codings) == list(METHODS)
     assert [round(coding.payload, 2) for coding in result.codings.values()] == [0.5, 0.5, 0.26, 0.13]

@@ -15,7 +15,7 @@ from accelerate.commands.config.config_args import load_config_from_file
 import hf_decentral
 from hf_decentral import averaging
 from hf_decentral import topology as topologies
-from hf_decentral.cli import doctor
+from hf_decentral.bench import doctor
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing import choose, plan
@@ -374,7 +374,7 @@ def test_accelerate_and_the_package_read_it(topology, codec, tmp_path):
     path = written(launch_file(SEVERAL, advice(topology, codec)), tmp_path)
     config = load_config_from_file(str(path))
     assert (config.num_machines, config.num_processes) == (4, 8)
-    [check] = doctor.launch_file({}, path)
+    [check] = doctor.check_launch_file({}, path)
     assert check.status == "ok", check
     result = resolve_settings({}, {"DECENTRAL_CONFIG": str(path)})
     assert (result.topology, result.averaging) == (topology, codec)
