@@ -304,22 +304,23 @@ def train_step(run: Run) -> torch.Tensor:
     return loss_sum / s.gradient_accumulation_steps
 
 
+def create_progress_bar(run: Run) -> tqdm[Any]:
+    """Return worker 0's progress bar. In a log file it prints a short line now and then instead."""
+    line = "{n_fmt} of {total_fmt} steps, {remaining} left{postfix}\n"
+    style: dict[str, Any] = (
+        {} if sys.stderr.isatty() else {"bar_format": line, "mininterval": 20, "maxinterval": 60}
+    )
+    hidden = not run.accelerator.is_main_process
+    return tqdm(total=run.length.total, initial=run.step, disable=hidden, unit="step", **style)
+
+
 def train(run: Run) -> dict[str, Any]:
     """Train to the end of the run; return the last line of metrics.jsonl."""
     s, accelerator, length = run.settings, run.accelerator, run.length
     line = run.folder.begin_log(run.step)
     if accelerator.is_main_process and run.step < length.total:
         mark_unfinished(run.folder.output)
-    # In a log file a bar would be one long line, so print a short line now and then.
-    log_style = {"bar_format": "{n_fmt} of {total_fmt} steps, {remaining} left{postfix}\n", "mininterval": 20}
-    bar_style = {} if sys.stderr.isatty() else log_style | {"maxinterval": 60}
-    bar = tqdm(
-        total=length.total,
-        initial=run.step,
-        disable=not accelerator.is_main_process,
-        unit="step",
-        **bar_style,
-    )
+    bar = create_progress_bar(run)
     losses: list[torch.Tensor] = []
     run.meter.start(run.step)
     for done in length.steps(run.plugin, run.step, run.same):

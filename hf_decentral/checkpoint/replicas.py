@@ -30,9 +30,8 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.engine import stopping
-from hf_decentral.engine.bucket import to_local
 from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.sharing import is_dtensor
+from hf_decentral.engine.parameters import is_dtensor, to_local
 from hf_decentral.errors import CheckpointError
 from hf_decentral.transport.processes import get_comm_device
 

@@ -16,9 +16,8 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
 from hf_decentral.averaging.rules import is_worker_local
-from hf_decentral.engine.bucket import to_local
 from hf_decentral.engine.hooks import STATE_KEY
-from hf_decentral.engine.sharing import is_dtensor
+from hf_decentral.engine.parameters import is_dtensor, to_local
 
 if TYPE_CHECKING:
     from hf_decentral.engine.step import Gossip

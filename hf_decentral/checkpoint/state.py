@@ -47,8 +47,8 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.progress import Progress
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.engine.gradients import all_finite
 from hf_decentral.engine.handler import SyncHandler, describe_workers
+from hf_decentral.engine.parameters import all_finite
 from hf_decentral.errors import CheckpointError
 
 _CUSTOM = "decentral_custom_{}.pkl"
