@@ -29,7 +29,7 @@ def main(settings: Benchmark | Calibration, words: Sequence[str]) -> None:
         return
     with launch.ended_in_order():
         _check_before_launch(settings)
-        _get_report_module(settings).finish(settings, launch.run_cli_workers(settings, words))
+        _get_report_module(settings).report_result(settings, launch.run_cli_workers(settings, words))
 
 
 def _get_report_module(settings: Settings) -> Any:
@@ -58,7 +58,7 @@ def _run_worker(settings: Benchmark | Calibration) -> None:
     if file is not None:
         save(raw)
     elif first:
-        _get_report_module(settings).finish(settings, raw)
+        _get_report_module(settings).report_result(settings, raw)
 
 
 def _check_before_launch(settings: Benchmark | Calibration) -> None:
