@@ -81,9 +81,7 @@ def decentralize(
         return _create_handle(optimizer, model, transport, plan)
 
     handle = build_on_all_ranks(transport, build, lambda handle: _describe_settings(handle, model))
-    _synchronize_start(handle, model)
-    setattr(optimizer, HANDLE, handle)
-    install_hooks(handle, model, guard)
+    _activate_handle(handle, model, guard)
     return optimizer
 
 
@@ -269,6 +267,13 @@ def _find_unexchanged(optimizer: Optimizer, model: nn.Module | None) -> dict[str
         named.update({n: p for n, p in model.named_parameters() if id(p) not in known})
         named.update(model.named_buffers())
     return {n: t for n, t in named.items() if not is_worker_local(t)}
+
+
+def _activate_handle(handle: Gossip, model: nn.Module | None, guard: bool | None) -> None:
+    """Make the workers' weights equal, and attach the handle and its hooks to the optimizer. Collective."""
+    _synchronize_start(handle, model)
+    setattr(handle.optimizer, HANDLE, handle)
+    install_hooks(handle, model, guard)
 
 
 @torch.no_grad()

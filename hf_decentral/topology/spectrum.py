@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from hf_decentral.rounds import Round, Row
 from hf_decentral.topology.base import Topology, compose_rounds
-from hf_decentral.topology.traffic import count_sent as count_sent
 
 if TYPE_CHECKING:
     from numpy import ndarray as Array
