@@ -52,7 +52,7 @@ def _run_until_measured(words: Sequence[str], out: Path) -> None:
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
-        patch.object(Decentralized, "_save_together", _skip_saving),
+        patch.object(Decentralized, "_save_atomically", _skip_saving),
         patch.object(UnmodifiedLoopPlugin, "_save_state", _skip_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_Stop),

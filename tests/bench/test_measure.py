@@ -24,7 +24,7 @@ BLOCKS = 2
 def benched(rank: int, workers: int, keep: bool) -> tuple[dict[str, list[BlockSample]], dict, dict, int]:
     bench = BenchmarkRunner(SETTINGS, World(rank, workers, machine=workers))
     if not keep:
-        bench._room_for_all = lambda: False  # type: ignore[method-assign]
+        bench._all_models_fit = lambda: False  # type: ignore[method-assign]
     bench.tune_ddp_bucket()
     bench.measure_memory()
     for number in range(BLOCKS):

@@ -94,7 +94,7 @@ def test_a_failed_setup_is_cleaned_up(monkeypatch: pytest.MonkeyPatch):
     def refuse(device: str, rate: str) -> tuple[str, ...]:
         return ("tc", "qdisc", "add", "dev", device, "root", "nonsense")
 
-    monkeypatch.setattr(namespaces, "_shape", refuse)
+    monkeypatch.setattr(namespaces, "_make_shaper_command", refuse)
     with pytest.raises(LaunchError, match="nonsense"), Namespaces(["1gbit"] * 2):
         pass
     assert not left_by(os.getpid())
