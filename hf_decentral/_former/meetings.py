@@ -24,7 +24,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.engine.handler import check_same
+from hf_decentral.engine.handshake import check_same
 from hf_decentral.errors import ParameterError, SettingsError, out_of_range
 from hf_decentral.simulator.members import Neighbours, find_partners
 from hf_decentral.timing.cluster import Purpose, uniform

@@ -23,7 +23,7 @@ from hf_decentral.bench.settings import Settings
 from hf_decentral.codecs.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
-from hf_decentral.engine.bucket import to_local
+from hf_decentral.engine.parameters import to_local
 from hf_decentral.transport.background import on_stream
 
 _WIDTH, _STEPS = 256, 8

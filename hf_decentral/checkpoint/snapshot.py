@@ -20,7 +20,7 @@ from hf_decentral.engine.hooks import STATE_KEY
 from hf_decentral.engine.parameters import is_dtensor, to_local
 
 if TYPE_CHECKING:
-    from hf_decentral.engine.step import Gossip
+    from hf_decentral.engine.handle import Gossip
 
 State = dict[str, Any]
 

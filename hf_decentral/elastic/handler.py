@@ -23,11 +23,11 @@ from hf_decentral.elastic.group import Tag, mean_steps
 from hf_decentral.elastic.host import Host
 from hf_decentral.elastic.membership import EndedEarly, Membership
 from hf_decentral.elastic.state import TrainingState
-from hf_decentral.engine.gradients import get_params
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, loop_without_steps
+from hf_decentral.engine.parameters import get_params
 from hf_decentral.engine.tally import Counters, Faults
 from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
-from hf_decentral.transport.link_test import ring_share
+from hf_decentral.transport.processes import ring_share
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")

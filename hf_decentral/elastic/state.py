@@ -17,7 +17,7 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.elastic.chunks import hash_tensors
 from hf_decentral.elastic.configs import describe_configs, digest
-from hf_decentral.engine.gradients import get_params
+from hf_decentral.engine.parameters import get_params
 from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
 from hf_decentral.transport import messages
 

@@ -216,14 +216,6 @@ class Bucket:
                 for (p, view), same in zip(pairs, unchanged, strict=True):
                     p.copy_(torch.where(same, view, p))  # inf - inf is NaN, as in a mask that is a parameter
 
-    def begin(
-        self, exchange: Exchange, transport: Transport, step: int, index: int, background: bool
-    ) -> None:
-        self.transfer = Transfer(exchange, self.x, transport, step, index, background)
-
-    def combine(self, state: State) -> None:
-        self.apply(cast("Transfer", self.transfer), state)
-
 
 class Buckets(list[Bucket]):
     """The buckets of an optimizer's parameters, separate for each device and dtype.
@@ -306,6 +298,3 @@ def _defer_interrupt() -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
         if received:
             signal.raise_signal(signal.SIGINT)
-
-
-Transfer.finish, Transfer.combine = Transfer.wait, Transfer.result  # type: ignore  # moved

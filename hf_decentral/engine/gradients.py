@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from hf_decentral.averaging import Averaging, State
 from hf_decentral.engine.bucket import Bucket, Buckets
 from hf_decentral.engine.consensus import average_over_shards
-from hf_decentral.engine.parameters import all_finite, count_trained_bytes, get_params, to_local  # noqa: F401  # moved
+from hf_decentral.engine.parameters import to_local
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF
 

@@ -19,7 +19,6 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ignored
 from hf_decentral.engine import consensus, registry, replicas
-from hf_decentral.engine.handshake import check_same  # noqa: F401  # moved
 from hf_decentral.engine.parameters import get_trainable
 from hf_decentral.engine.tally import Counters, Tally
 from hf_decentral.errors import LaunchError

@@ -22,9 +22,9 @@ from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto, replace_auto
 from hf_decentral.engine.attach import replan, restore
-from hf_decentral.engine.consensus import list_handles
 from hf_decentral.engine.handshake import build_on_all_ranks
 from hf_decentral.engine.plan import make_plan
+from hf_decentral.engine.registry import list_handles
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, wrong_checkpoint
 from hf_decentral.log import show
 from hf_decentral.plugin.trial import (

@@ -10,8 +10,7 @@ import torch
 from torch import nn
 
 from hf_decentral.engine import stopping
-from hf_decentral.engine.bucket import count_copies, to_local
-from hf_decentral.engine.gradients import get_params
+from hf_decentral.engine.parameters import count_copies, get_params, to_local
 from hf_decentral.engine.schedule import WIDTH, Sketcher
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.transport.stopwatch import read_clock

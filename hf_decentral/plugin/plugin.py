@@ -36,7 +36,8 @@ from hf_decentral.config.settings import Given, Settings
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import AUTO, Strategy
 from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, SyncHandler, check_same, gather_world
+from hf_decentral.engine.handler import SyncConfig, SyncHandler, gather_world
+from hf_decentral.engine.handshake import check_same
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table

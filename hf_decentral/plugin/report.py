@@ -27,8 +27,8 @@ from torch._C._distributed_c10d import PrefixStore
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.config.settings import Settings
-from hf_decentral.engine.bucket import to_local
 from hf_decentral.engine.handler import SyncHandler
+from hf_decentral.engine.parameters import to_local
 from hf_decentral.engine.tally import Totals
 from hf_decentral.log import show
 from hf_decentral.plugin.figures import RunSummary, compute_figures, format_report

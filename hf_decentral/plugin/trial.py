@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.config.strategy import is_auto
 from hf_decentral.engine import Gossip, gossip
-from hf_decentral.engine.gradients import count_trained_bytes
+from hf_decentral.engine.parameters import count_trained_bytes
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.timing.calibration import Measurements, measure_cluster

@@ -24,13 +24,13 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.snapshot import clone_state_dict, full_state_dict
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.engine import Gossip, consensus, gossip
+from hf_decentral.engine import consensus
 from hf_decentral.engine.all_reduce import suggest_bucket_mb
-from hf_decentral.engine.gossip_handler import find_trained_models
 from hf_decentral.engine.gradient_handler import AllReduceHandler, should_quantize
-from hf_decentral.engine.gradients import count_trained_bytes
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.hooks import find_step_frame
+from hf_decentral.engine.parameters import count_trained_bytes, find_trained_models
+from hf_decentral.engine.registry import find_handle
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.plugin.launch import is_sharded
 from hf_decentral.plugin.report import RunReport
@@ -174,9 +174,9 @@ class Wrapping:
         """Pass an optimizer to the handler, and return whether that decentralized it."""
         if optimizer in self._handler.optimizers:
             return False
-        before, models = handle_of(optimizer), self._accelerator._models
+        before, models = find_handle(optimizer), self._accelerator._models
         self._handler.prepare_optimizer(optimizer, models)
-        if handle_of(optimizer) is before:
+        if find_handle(optimizer) is before:
             return False
         if self._auto is not None:
             others = (prepared.optimizer for prepared in self._accelerator._optimizers)
@@ -192,7 +192,7 @@ class Wrapping:
 
         @_disable_dynamo
         def mark_skipped(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-            handle = handle_of(optimizer)
+            handle = find_handle(optimizer)
             if handle is not None and handle.overflowed and self._handler.in_sync(optimizer):
                 prepared._accelerate_step_called = False
 
@@ -303,14 +303,6 @@ def ddp_kwargs(
     return Hooked(**vars(own))
 
 
-def handle_of(optimizer: Any) -> Gossip | None:
-    """Return an optimizer's gossip handle, or None if it does not gossip."""
-    try:
-        return gossip(optimizer)
-    except ParameterError:
-        return None
-
-
 @cache
 def _get_step_watchers() -> weakref.WeakKeyDictionary[Wrapping, None]:
     """Return the wrappings that are told of every optimizer's first step in this process.
@@ -322,7 +314,7 @@ def _get_step_watchers() -> weakref.WeakKeyDictionary[Wrapping, None]:
     @_disable_dynamo
     def register_new_optimizer(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         for wrapping in list(wrappings):
-            if handle_of(optimizer) is None and not _is_nested_step(find_step_frame()):
+            if find_handle(optimizer) is None and not _is_nested_step(find_step_frame()):
                 wrapping._before_first_step(optimizer)
 
     register_optimizer_step_pre_hook(register_new_optimizer)

@@ -21,9 +21,10 @@ from hf_decentral.checkpoint.disks import find_writers
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.engine.all_reduce import comm_hook
-from hf_decentral.engine.gossip_handler import find_trained_models
 from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, check_same, gather_world, loop_without_steps
+from hf_decentral.engine.handler import SyncConfig, gather_world, loop_without_steps
+from hf_decentral.engine.handshake import check_same
+from hf_decentral.engine.parameters import find_trained_models
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.plugin.report import RunReport

@@ -24,8 +24,8 @@ from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config import settings
 from hf_decentral.config.sources import default_to_all_reduce, read_launch_settings
-from hf_decentral.engine.consensus import list_handles
 from hf_decentral.engine.handler import loop_without_steps
+from hf_decentral.engine.registry import list_handles
 from hf_decentral.errors import CheckpointError
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch

@@ -24,7 +24,8 @@ from hf_decentral.checkpoint.disks import announce_disks, find_writers
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Settings
 from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, check_same
+from hf_decentral.engine.handler import SyncConfig
+from hf_decentral.engine.handshake import check_same
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.report import RunReport, log_to_trackers

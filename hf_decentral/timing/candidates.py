@@ -14,7 +14,7 @@ from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import Local, State
 from hf_decentral.codecs.formats import FORMATS, GRADIENT_ONLY, PLAIN, QUANTIZED, for_gossip
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.engine.bucket import Buckets
+from hf_decentral.engine.bucket import Buckets, Transfer
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.timing.assumed import STEP_PASSES
@@ -101,8 +101,9 @@ def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> Payload:
     x.copy_(_WEIGHT_STD * torch.randn(x.shape, generator=torch.Generator().manual_seed(0)))
     before = float((x[0] - x[1]).double().norm())
     bucket.fill()
-    bucket.begin(method(bucket.x, topology(0), state), transport, 0, 0, method.background)
-    bucket.combine(state)
+    bucket.apply(
+        Transfer(method(bucket.x, topology(0), state), bucket.x, transport, 0, 0, method.background), state
+    )
     after = float((x[0] - x[1]).double().norm())
     return Payload(
         transport.sent_bytes / (x[0].numel() * x.element_size()), transport.saw_codec, after / before

@@ -18,7 +18,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.engine.handler import check_same
+from hf_decentral.engine.handshake import check_same
 from hf_decentral.errors import DataError
 
 logger = logging.getLogger(__name__)

@@ -195,7 +195,3 @@ def _watch_waits(waiter: weakref.ref[Waiter], every_seconds: float, closed: Simp
             return None
         watched.report_long_wait()
         del watched  # or it would live as long as this thread
-
-
-def own_payload(request: Any) -> Any:
-    return __import__("hf_decentral.transport.combine", fromlist=["_"]).copy_own_payload(request)

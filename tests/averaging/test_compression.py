@@ -89,7 +89,7 @@ class Run:
         """One round."""
         values = torch.from_numpy(x.copy())
         exchange = self.method(values, self.rounds(self._step), self.state)
-        Transfer(exchange, values, self.wire, self._step, 0, self.method.background).combine()
+        Transfer(exchange, values, self.wire, self._step, 0, self.method.background).result()
         self._step += 1
         return values.numpy()
 
@@ -482,7 +482,7 @@ def test_powergossip_in_half_precision_is_computed_in_single() -> None:
     assert state[f"directions {ring(0).key}"].dtype == torch.float32
     before = (x[1] - x[0]).float().norm()
     for step in range(40):
-        Transfer(method(x, ring(0), state), x, Memory(2), step, 0, True).combine()
+        Transfer(method(x, ring(0), state), x, Memory(2), step, 0, True).result()
     assert (x[1] - x[0]).float().norm() < 0.02 * before
 
 

@@ -74,7 +74,7 @@ def land(name: str, x: torch.Tensor, rounds: Topology, state: State, step: int) 
         state.scratch["noise"] = state.scratch.get("noise", 0) + rounding_noise(x, rounds, step)
     arrived = x.clone() if method.land is not None else x
     transport = Memory(WORKERS)
-    Transfer(method(arrived, rounds(step), state), arrived, transport, step, 0, method.background).combine()
+    Transfer(method(arrived, rounds(step), state), arrived, transport, step, 0, method.background).result()
     if method.land is not None:
         method.land(x, arrived, state)
 
@@ -134,10 +134,10 @@ def test_beginning_a_round_changes_nothing(name: str, topology: str) -> None:
     x = torch.randn(WORKERS, 8)
     method, state = build(name), prepared(name, torch.zeros_like(x), rounds)
     if name in FOLDING:
-        Transfer(method(x, rounds(0), state), x, Memory(WORKERS), 0, 0, method.background).finish()
+        Transfer(method(x, rounds(0), state), x, Memory(WORKERS), 0, 0, method.background).wait()
     before, known = x.clone(), copy.deepcopy(dict(state))
     for step in range(2):  # begun again, as after a checkpoint was loaded
-        Transfer(method(x, rounds(0), state), x, Memory(WORKERS), step, 0, method.background).finish()
+        Transfer(method(x, rounds(0), state), x, Memory(WORKERS), step, 0, method.background).wait()
     assert torch.equal(x, before)
     assert state.keys() == known.keys()
     assert all(

@@ -26,7 +26,7 @@ from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.engine.handler import gather_world
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.transport import Pending
-from hf_decentral.transport.exchange import own_payload
+from hf_decentral.transport.combine import copy_own_payload
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.sharding import take_processors_for_accelerators
@@ -335,7 +335,7 @@ def test_loops_send_no_weights_resume_exactly_and_give_others_the_mean(tmp_path)
 
 def send_nothing(request, *_):
     """Stand for a link that never delivers to the neighbour."""
-    return Pending(request.round, lambda: None, lambda: own_payload(request))
+    return Pending(request.round, lambda: None, lambda: copy_own_payload(request))
 
 
 def _stalled(rank, root):

@@ -1,1 +1,0 @@
-from hf_decentral.engine.parameters import is_dtensor  # noqa: F401  # moved

@@ -1,0 +1,81 @@
+"""Settings and gradient formats are each decided in one place, and training loads only what it needs."""
+
+import ast
+import json
+import subprocess
+import sys
+from dataclasses import fields
+
+import pytest
+
+from hf_decentral import DecentralizedTrainingArguments
+from hf_decentral.codecs.formats import FORMATS
+from hf_decentral.config.settings import NAMES, Given
+from tests.test_house import INSIDE, PACKAGE, ROOT, TEXTS, TREES, name, places
+
+LOADED_LINES = 16_000
+
+
+def files_with(text):
+    return {name(path) for path, content in TEXTS.items() if text in content}
+
+
+def test_every_front_end_takes_every_setting():
+    assert {"topology", *Given.__annotations__} == set(NAMES)
+    flags = {field.name: field for field in fields(DecentralizedTrainingArguments)}
+    assert all(flags[setting].default is None and flags[setting].metadata["help"] for setting in NAMES)
+    table = (ROOT / "docs" / "settings.md").read_text().partition("## ")[0]
+    assert not [setting for setting in NAMES if f"`{setting}`" not in table]
+
+
+def test_a_setting_is_declared_twice_in_one_file():
+    declared = [
+        place.partition(":")[0]
+        for place, node in places(TREES, ast.AnnAssign)
+        if getattr(node.target, "id", "") == "write_cluster"
+    ]
+    assert declared == ["hf_decentral/config/settings.py"] * 2
+
+
+def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
+    for averaging in (averaging for averaging, row in FORMATS.items() if row.gossip_fallback):
+        named = {
+            place.partition(":")[0]
+            for place, node in places(INSIDE, ast.Constant)
+            if node.value in (averaging, f"allreduce+{averaging}")
+        }
+        assert named <= {"hf_decentral/codecs/formats.py", "hf_decentral/pictures.py"}
+
+
+def test_at_most_three_places_ask_whether_a_run_has_a_lighthouse():
+    trees = {
+        path: tree
+        for path, tree in INSIDE.items()
+        if path.parent in (PACKAGE / "plugin", PACKAGE / "trainer") and path.name != "elastic.py"
+    }
+    asking = [place for place, node in places(trees, ast.If, ast.IfExp) if mentions_elastic(node.test)]
+    assert 0 < len(asking) <= 3, asking
+
+
+def mentions_elastic(test):
+    return any(word in ast.unparse(test).lower() for word in ("elastic", "lighthouse"))
+
+
+def test_one_module_parses_yaml():
+    parsers = files_with("yaml.load(") | files_with("yaml.safe_load(") | files_with("yaml.compose(")
+    assert parsers <= {"hf_decentral/files.py"}
+
+
+@pytest.mark.processes
+def test_importing_the_trainer_loads_neither_planner_nor_lighthouse():
+    program = """
+import json, sys, hf_decentral.trainer
+print(json.dumps({n: m.__file__ for n, m in sys.modules.items() if n.startswith("hf_decentral.")}))
+"""
+    loaded = json.loads(
+        subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout
+    )
+    rooms = {module.split(".")[1] for module in loaded}
+    assert not rooms & {"timing", "elastic", "simulator", "bench", "text", "experiments", "launch", "cli"}
+    lines = sum(len(TEXTS[ROOT / path].splitlines()) for path in loaded.values())
+    assert lines <= LOADED_LINES
