@@ -16,7 +16,7 @@ import os
 from typing import TYPE_CHECKING
 
 from hf_decentral._former import install
-from hf_decentral._later import later
+from hf_decentral._later import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral import averaging, topology
@@ -55,7 +55,7 @@ __all__ = [
     "topology",
 ]
 
-__getattr__ = later(
+__getattr__ = make_lazy_getattr(
     __name__,
     {
         "AccumAdam": "optimizers.accum_adam",

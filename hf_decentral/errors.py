@@ -43,7 +43,7 @@ class DecentralizedError(Exception):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the formatted message, since ``__init__`` needs the three parts and they are not kept."""
-        return _finished, (type(self), str(self)), self.__dict__
+        return restore_error, (type(self), str(self)), self.__dict__
 
 
 class SettingsError(DecentralizedError, ValueError):
@@ -92,7 +92,7 @@ class CheckpointError(DecentralizedError, RuntimeError):
     """A checkpoint that cannot be written, or that does not fit this run."""
 
 
-def _finished(kind: type[DecentralizedError], text: str) -> DecentralizedError:
+def restore_error(kind: type[DecentralizedError], text: str) -> DecentralizedError:
     """Rebuild an error from its formatted message, without calling ``__init__``."""
     error = kind.__new__(kind)
     error.args = (text,)
@@ -164,7 +164,9 @@ def _elect_reporter(message: str, rank: str) -> str:
     return rank
 
 
-def no_period(algorithm: str | None, rounds: str, period: int, own: bool = False) -> SettingsError:
+def unsupported_period_error(
+    algorithm: str | None, rounds: str, period: int, own: bool = False
+) -> SettingsError:
     """Return the error for a ``period`` that was given with an algorithm that has none.
 
     Args:
@@ -186,14 +188,14 @@ def no_period(algorithm: str | None, rounds: str, period: int, own: bool = False
     )
 
 
-def not_writable(path: Path, cause: str) -> SettingsError:
+def not_writable_error(path: Path, cause: str) -> SettingsError:
     """Return the error for an output file that cannot be written."""
     return SettingsError(
         f"{str(path)!r} cannot be written ({cause})", "expected a writable file path", "choose another path"
     )
 
 
-def wrong_checkpoint(saved: str, expected: str) -> MismatchError:
+def checkpoint_mismatch_error(saved: str, expected: str) -> MismatchError:
     """Return the error for an optimizer state that was saved with other settings than this run's."""
     return MismatchError(
         f"the optimizer state comes from a run with {saved}",
@@ -212,7 +214,7 @@ def format_by_worker(problems: dict[int, str]) -> str:
     return "; ".join(f"worker {worker}: {text}" for worker, text in sorted(problems.items()))
 
 
-def workers_disagree(subject: str, majority: str, others: dict[int, str]) -> MismatchError:
+def worker_mismatch_error(subject: str, majority: str, others: dict[int, str]) -> MismatchError:
     """Return the error for workers that were started with different models or settings.
 
     Args:
@@ -229,7 +231,7 @@ def workers_disagree(subject: str, majority: str, others: dict[int, str]) -> Mis
     )
 
 
-def missing_flag(flag: str, why: str) -> SettingsError:
+def missing_flag_error(flag: str, why: str) -> SettingsError:
     """Return the error for a missing flag that the planner needs for its prediction."""
     return SettingsError(
         f"no {flag} was given",
@@ -238,7 +240,7 @@ def missing_flag(flag: str, why: str) -> SettingsError:
     )
 
 
-def nobody_left(workers: int) -> TopologyError:
+def no_workers_left_error(workers: int) -> TopologyError:
     """Return the error for a topology from which every worker was removed."""
     return TopologyError(
         f"all {workers} workers were removed",

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from hf_decentral.errors import not_writable
+from hf_decentral.errors import not_writable_error
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -170,7 +170,7 @@ def make_console(width: int = 160) -> Console:
     return console if console.is_terminal else Console(width=max(width, console.width), highlight=False)
 
 
-def manual_page(name: str) -> Path:
+def get_manual_path(name: str) -> Path:
     """Return the path of a page of the manual, for messages. A wheel has the pages inside the package."""
     package = Path(__file__).resolve().parent
     installed = package / "_docs"
@@ -216,7 +216,7 @@ def write_text(path: Path, text: str) -> None:
         temporary.write_text(text, encoding="utf-8")
         os.replace(temporary, path)
     except OSError as error:
-        raise not_writable(path, str(error)) from error
+        raise not_writable_error(path, str(error)) from error
     finally:
         if temporary is not None:
             with suppress(OSError):
@@ -228,9 +228,9 @@ def check_writable(path: Path) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         if path.is_dir():
-            raise not_writable(path, "it is a folder")
+            raise not_writable_error(path, "it is a folder")
         if path.is_file() or not path.exists():  # a device or a pipe needs no new file
             # Permissions are not enough: some file systems accept no new files at all.
             tempfile.TemporaryFile(dir=path.resolve().parent).close()
     except OSError as error:
-        raise not_writable(path, str(error)) from error
+        raise not_writable_error(path, str(error)) from error

@@ -49,7 +49,7 @@ def is_loopback(address: str) -> bool:
     return _parse_ip(address).is_loopback
 
 
-def source_address(host: str) -> str:
+def get_source_address(host: str) -> str:
     """Return this host's address on the route to ``host``, a name or an address. No packet is sent.
 
     Raises:
@@ -125,7 +125,7 @@ def read_nccl_conf_interface() -> str | None:
 
 def _find_interface_to(first_host: str) -> str | None:
     with suppress(OSError, psutil.Error):  # torch reports a host that it cannot reach
-        address = source_address(first_host)
+        address = get_source_address(first_host)
         if not is_loopback(address):
             return find_interface(address)
         # This is the first host, under a name that resolves to loopback.

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import SettingsError, not_writable
+from hf_decentral.errors import SettingsError, not_writable_error
 
 GREY = "0.8"
 """The colour of unlabelled background lines."""
@@ -22,7 +22,7 @@ _FIXED_COLOURS = {
 }  # fmt: skip
 
 
-def colours(methods: Iterable[str]) -> dict[str, str]:
+def assign_colours(methods: Iterable[str]) -> dict[str, str]:
     """Assign a colour to each method; well-known methods come first and keep theirs in all plots."""
     chosen: dict[str, str] = {}
     for method in sorted(dict.fromkeys(methods), key=lambda method: method not in _FIXED_COLOURS):
@@ -96,4 +96,4 @@ def save(figure: Any, path: Path, kind: str | None = None) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         figure.savefig(path, dpi=120, format=kind)
     except (OSError, ValueError) as error:
-        raise not_writable(path, str(error)) from error
+        raise not_writable_error(path, str(error)) from error

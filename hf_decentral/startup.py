@@ -68,16 +68,16 @@ def parse_command(words: Sequence[str]) -> Command | None:
 # ---- the file of `accelerate launch` ----
 
 
-def launcher_config() -> Path | None:
+def find_launcher_config() -> Path | None:
     """Return the config file of the ``accelerate launch`` that started this process, or the default one.
 
     The launcher does not pass the name on, but it is a parent of every worker that it starts (not with
     mpirun, SLURM or a notebook; ``DECENTRAL_CONFIG=file`` works everywhere).
     """
     for words, folder in _parents():
-        flags = _launcher_flags(words)
+        flags = _extract_launcher_flags(words)
         if flags is not None:
-            return _config_of(flags, folder)
+            return _find_config_file(flags, folder)
     return None
 
 
@@ -93,7 +93,7 @@ def _parents() -> list[tuple[list[str], Path]]:
     return found
 
 
-def _launcher_flags(words: Sequence[str]) -> list[str] | None:
+def _extract_launcher_flags(words: Sequence[str]) -> list[str] | None:
     """Return what follows ``accelerate launch`` on a command line, or None for another program."""
     for k, word in enumerate(words[:5]):
         program, rest = Path(word).name.removesuffix(".exe"), list(words[k + 1 :])
@@ -108,7 +108,7 @@ def _launcher_flags(words: Sequence[str]) -> list[str] | None:
     return None
 
 
-def _config_of(flags: Sequence[str], folder: Path) -> Path | None:
+def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
     """Return the launcher's ``--config_file``, or the default file. The script's own flags are ignored."""
     given, words = None, iter(flags)
     for word in words:
@@ -153,11 +153,11 @@ def _has_decentral_settings() -> bool:
     """Return whether this process is a worker whose environment or config file has decentralized settings."""
     ranked, by_accelerate = "LOCAL_RANK" in os.environ, "ACCELERATE_MIXED_PRECISION" in os.environ
     # A single process of `accelerate launch` has no rank.
-    if not ranked and not any(_launcher_flags(words) is not None for words, _ in _parents()[:1]):
+    if not ranked and not any(_extract_launcher_flags(words) is not None for words, _ in _parents()[:1]):
         return False
     if any(value and _VARIABLE.match(name) for name, value in os.environ.items()):
         return True
-    files = [os.environ.get("DECENTRAL_CONFIG") or None, launcher_config() if by_accelerate else None]
+    files = [os.environ.get("DECENTRAL_CONFIG") or None, find_launcher_config() if by_accelerate else None]
     texts = [_read_text(str(path)) for path in files if path is not None]
     return any(text is None or _SETTING.search(text) for text in texts)
 

@@ -51,7 +51,7 @@ from hf_decentral.text import (
     meteor,
     transformer,
 )
-from hf_decentral.text.metrics import find_wordnet, wordnet_warning
+from hf_decentral.text.metrics import find_wordnet, get_wordnet_warning
 from hf_decentral.text.models import read_inner_dropout, task_prefix
 from hf_decentral.text.pairs import clean
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
@@ -205,7 +205,7 @@ def check_scoring(s: Settings) -> None:
     if s.average_last and s.save_strategy == "no" and not s.eval_only:
         average_checkpoints([])  # raises an error with advice
     bleu(["-"], ["-"], target_lang=s.target_lang)  # fails now if sacrebleu or its tokenizer is missing
-    warning = wordnet_warning(s.wordnet)
+    warning = get_wordnet_warning(s.wordnet)
     if warning and s.process_index == 0:  # the worker that scores
         logging.warning(warning)
 
@@ -359,9 +359,9 @@ def summarize_training(
         "tokens_per_second": tokens / max(1, steps) * meter.steps_per_second,
         "parameters": sum(p.numel() for p in trainer.model.parameters()),
         "identity": {
-            "model": identity.of_model(trainer.model) + inner,
-            "tokenizer": identity.of_tokenizer(trainer.processing_class),
-            "data": identity.of_pairs({name: text for name, (text, _) in data.items()}),
+            "model": identity.describe_model(trainer.model) + inner,
+            "tokenizer": identity.describe_tokenizer(trainer.processing_class),
+            "data": identity.describe_pairs({name: text for name, (text, _) in data.items()}),
         },
         "settings": s.to_dict(),  # tokens of the hub are hidden
     }
@@ -411,7 +411,7 @@ def main(arguments: list[str]) -> None:
         datasets.disable_progress_bars()
     if s.prepare_only:
         *_, data = load_model_and_data(s)
-        print(f"Prepared {identity.of_pairs({name: text for name, (text, _) in data.items()})}.")
+        print(f"Prepared {identity.describe_pairs({name: text for name, (text, _) in data.items()})}.")
         return
     trainer, data, timer = build_trainer(s)
     if s.eval_only:

@@ -33,16 +33,16 @@ from hf_decentral import DecentralizedPlugin
 from hf_decentral.config.settings import SettingFlags, read_flags
 from hf_decentral.errors import LeftBehind, no_traceback, out_of_range, unknown_name
 from hf_decentral.experiments import identity
-from hf_decentral.experiments.compare import compare, verdict
+from hf_decentral.experiments.compare import compare, describe_outcomes
 from hf_decentral.experiments.preparing import preparing
 from hf_decentral.experiments.recipe import at_least, option, parse
 from hf_decentral.experiments.results import read_run
 from hf_decentral.experiments.run_folder import (
     RunFolder,
     can_resume,
-    hyperparameters,
+    get_hyperparameters,
+    get_slot_folder,
     mark_unfinished,
-    slot_folder,
 )
 from hf_decentral.experiments.run_length import RunLength
 from hf_decentral.optimizers import table
@@ -228,7 +228,7 @@ def create_plugin(s: Settings) -> DecentralizedPlugin:
             raise out_of_range(
                 "--max_seconds", s.max_seconds, "no time limit with a lighthouse", "leave it out"
             )
-        s.output_dir = slot_folder(s.output_dir, plugin.settings.slot)
+        s.output_dir = get_slot_folder(s.output_dir, plugin.settings.slot)
         s.resume, s.auto_resume = False, True
     trackers = [] if s.report_to == "none" else s.report_to.split(",")
     accelerator = Accelerator(
@@ -266,9 +266,9 @@ def build_run(s: Settings) -> Run:
         held_out = data.validation(s.block_size, s.batch_size, **part, limit=s.eval_contexts)
         model = build_model(s, data.tokenizer)
         about = {
-            "model": f"{identity.of_model(model)}, {s.n_layer} layers, {s.n_head} heads",
-            "tokenizer": identity.of_tokenizer(data.tokenizer),
-            "data": identity.of_text(data),
+            "model": f"{identity.describe_model(model)}, {s.n_layer} layers, {s.n_head} heads",
+            "tokenizer": identity.describe_tokenizer(data.tokenizer),
+            "data": identity.describe_text(data),
         }
     rates = {"lr": s.lr, "weight_decay": s.weight_decay, "embedding_scale": s.embedding_scale}
     betas = (s.beta1, s.beta2) if "ada" in s.optim else None  # of the Adam family only
@@ -433,7 +433,7 @@ def save_results(run: Run, line: dict[str, Any]) -> None:
             "optim": run.settings.optim, "workers": run.plugin.workers * count_live_hosts(run),
             "steps": run.step, "step_seconds": run.meter.step_seconds or line.get("seconds", 0) / run.step,
             "parameters": sum(parameter.numel() for parameter in run.model.parameters()),
-            "settings": asdict(run.settings), "hyperparameters": hyperparameters(run.optimizer),
+            "settings": asdict(run.settings), "hyperparameters": get_hyperparameters(run.optimizer),
         }  # fmt: skip
         if "val_loss" in line:  # else it was resumed beyond --max_steps
             run.folder.write("summary.json", about)
@@ -454,7 +454,7 @@ def print_result(run: Run) -> None:
     loss = own["val_loss"] or math.nan  # not finite: null in JSON
     print(f"Validation loss {loss:.4f} after {run.step} steps, {own['seconds']:.0f} s of training.")
     if run.settings.baseline:
-        print(*verdict(runs), sep="\n")
+        print(*describe_outcomes(runs), sep="\n")
     print(f"Next: hf-decentral report {' '.join(map(str, dict.fromkeys(folders)))}")
 
 
@@ -464,7 +464,7 @@ def main(arguments: list[str]) -> None:
     settings = parse(Settings, arguments, "Pretrain GPT-2, with gossip or with All-Reduce.")
     check_settings(settings)
     if settings.prepare_only:
-        print(f"Prepared {identity.of_text(load_data(settings))}.")
+        print(f"Prepared {identity.describe_text(load_data(settings))}.")
         return
     run = build_run(settings)
     run.accelerator.register_for_checkpointing(run)

@@ -37,8 +37,12 @@ def read_recipe(path):
 READERS = {
     "recipe": (read_recipe, VALUES, VALUES),
     "launch": (lambda path: read_launch_file(path, "--config_file"), VALUES, VALUES),
-    "cluster": (measured.read, json.loads(json.dumps(measured.content(CLUSTER))), CLUSTER),
-    "prices": (prices.read, {"gossip": 1.1}, {"gossip": 1.1}),
+    "cluster": (
+        measured.read_cluster_file,
+        json.loads(json.dumps(measured.to_file_content(CLUSTER))),
+        CLUSTER,
+    ),
+    "prices": (prices.read_step_ratios, {"gossip": 1.1}, {"gossip": 1.1}),
 }
 
 
@@ -83,7 +87,7 @@ def test_unusable_files_are_refused_by_name(tmp_path, monkeypatch, kind, case):
 @pytest.mark.parametrize("text", ["gossip: 1\ngossip: 2", '{"gossip": 1, "gossip": 2}'])
 def test_a_repeated_key_is_named(tmp_path, caplog, text):
     (tmp_path / "file").write_text(text)
-    assert prices.read(tmp_path / "file") == {"gossip": 2.0}
+    assert prices.read_step_ratios(tmp_path / "file") == {"gossip": 2.0}
     assert caplog.text.count("gossip appears 2 times") == 1
 
 

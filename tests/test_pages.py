@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from hf_decentral import averaging, topology
 from hf_decentral.cli.app import build_app
-from hf_decentral.files import manual_page
+from hf_decentral.files import get_manual_path
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -54,9 +54,9 @@ def test_every_page_that_the_code_cites_is_there() -> None:
     folders = ("hf_decentral", "scripts", "accelerate_configs")
     sources = [path for name in folders for end in ("py", "yaml") for path in (ROOT / name).rglob(f"*.{end}")]
     text = "\n".join(path.read_text(encoding="utf-8") for path in sources)
-    cited = set(re.findall(r"(?:docs/|manual_page\(.)([\w/]+\.md)", text))
+    cited = set(re.findall(r"(?:docs/|get_manual_path\(.)([\w/]+\.md)", text))
     assert len(cited) > 5
-    assert not {name for name in cited if not manual_page(name).is_file()}
+    assert not {name for name in cited if not get_manual_path(name).is_file()}
 
 
 @pytest.mark.parametrize("page", [TOPOLOGIES, AVERAGING], ids=lambda page: page.stem)

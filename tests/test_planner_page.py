@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
 from hf_decentral.timing import Prediction
-from hf_decentral.timing.planning import scaling
-from hf_decentral.timing.prices import PRICES
+from hf_decentral.timing.planning import predict_scaling
+from hf_decentral.timing.prices import STEP_RATIOS
 from tests import warm
 
 TEXT = (Path(__file__).resolve().parent.parent / "docs" / "planner.md").read_text(encoding="utf-8")
@@ -45,7 +45,7 @@ def test_its_python_runs() -> None:
 def test_its_commands_run(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With curves up to 16 workers, in a folder of its own."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hf_decentral.timing.planning.scaling", partial(scaling, most=16))
+    monkeypatch.setattr("hf_decentral.timing.planning.predict_scaling", partial(predict_scaling, most=16))
     result = CliRunner().invoke(build_app(), shlex.split(command)[1:])
     assert result.exit_code == 0, result.output
     assert "recommended:" in result.output
@@ -56,7 +56,7 @@ def test_its_commands_run(command: str, tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_its_steps_to_the_same_loss_are_those_that_count() -> None:
-    for name, ratio in PRICES.items():
+    for name, ratio in STEP_RATIOS.items():
         assert f"| `{name}` | {ratio.steps:g} | {ratio.spread} | {ratio.source} |\n" in TEXT
 
 

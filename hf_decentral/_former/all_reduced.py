@@ -33,7 +33,7 @@ class AllReduced:
     @property
     def coded(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce of each model."""
-        return list(self._sync._coded.values())
+        return list(self._sync._reducers.values())
 
     def handler(self, own: Any, model: Any, hosts: Hosts, how: Mapping[str, Any]) -> Any:
         """Return the DDP keyword arguments with which an Accelerator should wrap the model."""
@@ -67,7 +67,7 @@ class AllReduced:
 
     def watch(self, optimizer: Any) -> None:
         """Register a hook that counts the gradient bytes sent in each step of an optimizer."""
-        optimizer.register_step_post_hook(self._sync._count)
+        optimizer.register_step_post_hook(self._sync._count_gradient_bytes)
 
     def sent_bytes(self, workers: int) -> float:
         """Return the bytes that this process has sent."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from hf_decentral.errors import out_of_range
-from hf_decentral.timing.cluster import Law
+from hf_decentral.timing.cluster import Distribution
 
 _BITS = 8
 _POINTS = 20_000
@@ -109,11 +109,11 @@ def all_reduce_step(compute: float, backward: float, first: float, rest: float) 
     return compute + max(0.0, first - backward) + rest
 
 
-def expected_slowest(times: Law, workers: int) -> float:
+def expected_slowest(times: Distribution, workers: int) -> float:
     """Return the expected step time of the slowest of ``q`` independent workers.
 
     This is ``integral Q(u^(1/q)) du`` for the quantile function ``Q``. For a normal distribution and large
     ``q`` it is about ``mean + sd sqrt(2 ln q)``.
     """
     u = (np.arange(_POINTS) + 0.5) / _POINTS
-    return float(times.at(u ** (1 / workers)).mean())
+    return float(times.quantile(u ** (1 / workers)).mean())

@@ -10,9 +10,9 @@ from typing import Any
 
 from hf_decentral.bench import launch
 from hf_decentral.cli.app import errors
-from hf_decentral.errors import LaunchError, not_writable
-from hf_decentral.experiments.catalog import find
-from hf_decentral.experiments.runner import following
+from hf_decentral.errors import LaunchError, not_writable_error
+from hf_decentral.experiments.catalog import find_bundled_file
+from hf_decentral.experiments.runner import follow_progress
 
 EVALUATIONS = 20
 RUNS: dict[str, tuple[str, dict[str, Any]]] = {
@@ -79,7 +79,7 @@ def command(run: str, steps: int, workers: int, seed: int, folder: Path) -> list
         f"DECENTRAL_HOSTS={','.join('1' * workers)}",  # one host per worker, even on loopback
         *("CUDA_VISIBLE_DEVICES=", "HF_HUB_OFFLINE=1"),  # a small model, and emulated machines reach no hub
         *("sh", "-c", 'exec "$@" >>"$0" 2>&1', str(folder / "log.txt")),
-        *(sys.executable, str(find("scripts", "pretrain_gpt2.py"))),
+        *(sys.executable, str(find_bundled_file("scripts", "pretrain_gpt2.py"))),
         *(word for name, value in flags.items() for word in (f"--{name}", str(value))),
     ]
 
@@ -96,10 +96,10 @@ def train(hosts: launch.Hosts, words: Sequence[str], folder: Path, advance: Call
             (folder / name).unlink(missing_ok=True)  # of an earlier demo
         (folder / "log.txt").touch()
     except OSError as error:
-        raise not_writable(folder, str(error)) from error
+        raise not_writable_error(folder, str(error)) from error
     try:
-        with following(folder, advance):
-            launch.run(hosts, 1, words)
+        with follow_progress(folder, advance):
+            launch.run_workers(hosts, 1, words)
     except LaunchError:
         log = (folder / "log.txt").read_text(encoding="utf-8", errors="replace").replace("\r", "\n")
         errors.print("\n".join(log.splitlines()[-12:]), markup=False, soft_wrap=True)

@@ -19,5 +19,5 @@ def mean_in_codes(code: str, gradients: Tensor, lost: Tensor) -> Tensor:
     simulated = SimulatedAllReduce(code, [("", total)])
     simulated.reduce_({"": total})
     for residual, worker in zip(lost, simulated.workers, strict=True):
-        residual.copy_(worker.residuals()[""][:numbers])
+        residual.copy_(worker.copy_residuals()[""][:numbers])
     return total[0].flatten()[:numbers]

@@ -27,10 +27,10 @@ from torch import Tensor
 from hf_decentral.engine.handshake import check_same
 from hf_decentral.errors import ParameterError, SettingsError, out_of_range
 from hf_decentral.simulator.members import Neighbours, find_partners
-from hf_decentral.timing.cluster import Purpose, uniform
+from hf_decentral.timing.cluster import RandomStream, draw_uniform
 from hf_decentral.transport import messages
-from hf_decentral.transport.background import Background
-from hf_decentral.transport.lost import Notes, describe_cause
+from hf_decentral.transport.background import BackgroundThread
+from hf_decentral.transport.lost import StatusNotes, describe_cause
 
 _HEADER, _PAYLOAD, _REPLY = 0, 1, 2  # tags
 _GOODBYE, _MEET = 0, 1  # header values
@@ -91,12 +91,12 @@ class Meetings:
         self.sent_bytes = self.waited_seconds = 0.0
         self._group = dist.new_group(backend="gloo", timeout=self._deadline)
         self._check_same_size()
-        self._notes = Notes(self.worker, f"meetings/{next(_number)}")
+        self._notes = StatusNotes(self.worker, f"meetings/{next(_number)}")
         self._error: Exception | None = None
         self._ended = False
         self._writing = threading.Lock()  # guards the buffer
         self._serving = threading.Lock()  # guards a passive worker's inbox
-        self._background = Background()
+        self._background = BackgroundThread()
         self._meeting: Callable[[], None] | None = None
         self._servers: dict[int, threading.Thread] = {}
         self._copy_from_model()
@@ -166,7 +166,7 @@ class Meetings:
     def _start_average(self) -> None:
         """Start averaging with a random passive neighbour, in the background."""
         if self._partners:
-            u = uniform(self._seed, self.steps, self.worker, Purpose.PARTNER)
+            u = draw_uniform(self._seed, self.steps, self.worker, RandomStream.PARTNER)
             partner = self._partners[int(u * len(self._partners))]
             self._meeting = self._background.begin(
                 lambda: self._capture_errors(partner, lambda: self._request_average(partner))
@@ -189,7 +189,7 @@ class Meetings:
         _wait(reply, self._deadline)
         self._x.copy_(self._inbox)
         self.averages += 1
-        self._notes._leave(_PROGRESS, str(self.averages))
+        self._notes._post(_PROGRESS, str(self.averages))
 
     def _serve(self, active: int) -> None:
         """Average with one active worker as often as it asks."""

@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
-_STATE = {"load": "load_state_dict", "state": "state_dict"}
-
 # By "module" or "module:Class", relative to ``hf_decentral``: the new name of each old one.
 RENAMED: dict[str, dict[str, str]] = {
+    "bench.launch": {"ended_in_order": "exit_on_signals", "run": "run_workers"},
+    "bench.namespaces:Namespaces": {"inside": "wrap_command"},
     "engine.all_reduce": {"CodedAllReduce": "QuantizedAllReduce"},
     "engine.consensus": {"unite_moments": "average_moments"},
     "engine.handle:Gossip": {
-        "follow": "set_plan",
-        "loading": "before_weights_load",
-        "reloaded": "after_weights_load",
         "away": "suspend",
+        "follow": "set_plan",
         "know": "mark_synchronized",
         "load": "load_state_dict",
+        "loading": "before_weights_load",
         "mark": "apply_rules",
+        "reloaded": "after_weights_load",
         "state": "state_dict",
         "unite": "average_parameters",
     },
     "engine.switch_handler": {"then_idle": "build_gossip_phase"},
+    "errors": {"expectation": "get_expectation"},
+    "experiments.compare": {"verdict": "describe_outcomes"},
+    "experiments.identity": {
+        "of_model": "describe_model",
+        "of_pairs": "describe_pairs",
+        "of_text": "describe_text",
+        "of_tokenizer": "describe_tokenizer",
+    },
+    "experiments.run_folder": {"hyperparameters": "get_hyperparameters", "slot_folder": "get_slot_folder"},
+    "files": {"page": "make_console", "plain": "to_jsonable"},
     "optimizers.algorithms:Algorithm": {"chooses": "takes_any_topology", "how": "to_arguments"},
     "optimizers.table": {"row": "get_row"},
     "plugin.plugin:DecentralizedPlugin": {
@@ -30,15 +40,21 @@ RENAMED: dict[str, dict[str, str]] = {
         "trains": "exchanges_parameters",
         "unite": "average_parameters",
     },
-    "simulator.asynchronous:Asynchronous": _STATE,
-    "simulator.lockstep:Simulation": _STATE,
-    "simulator.pairs:Pairs": _STATE,
-    "timing.cluster:Law": {"at": "quantile", "times": "scaled"},
-    "timing.iteration": {"timing": "simulate_timing"},
+    "simulator.asynchronous:Asynchronous": {"load": "load_state_dict", "state": "state_dict"},
+    "simulator.lockstep:Simulation": {"load": "load_state_dict", "state": "state_dict"},
+    "simulator.pairs:Pairs": {"load": "load_state_dict", "state": "state_dict"},
+    "timing.assumed": {"assumed": "assume_cluster", "spread": "format_lognormal"},
+    "timing.clock:Clock": {"exchange": "build_exchange", "load": "load_state_dict", "state": "state_dict"},
+    "timing.cluster": {"Law": "Distribution", "law": "parse_distribution"},
+    "timing.cluster:Cluster": {"law": "distribution"},
+    "timing.cluster:Distribution": {"at": "quantile", "times": "scaled"},
+    "timing.iteration": {"step_seconds": "simulate_step_time", "timing": "simulate_timing"},
     "timing.links:Links": {"of": "round_costs", "together": "all_reduce_costs"},
+    "timing.measured": {"EVEN": "EQUAL_LAYERS", "read": "read_cluster_file"},
     "timing.measured:Work": {"times": "scaled"},
-    "files": {"page": "make_console", "plain": "to_jsonable"},
+    "timing.planning": {"WORTH": "TIE_RATIO", "best": "pick_best"},
     "trainer.arguments": {"settle": "resolve_arguments"},
+    "trainer.saving": {"checkpoints": "list_checkpoints"},
     "transport.memory:Memory": {
         "behind": "run_in_background",
         "hurry": "shorten_deadline",

@@ -181,7 +181,7 @@ def _adapt_averaging(
         if check_optimizer is not None and plan.optimizer is not None:
             check_optimizer(plan.optimizer)
 
-    checks = (whole and base.mean_of_all, mutual and base.mutual, newer.pop("check", None))
+    checks = (whole and base.mean_of_all, mutual and base.check_symmetric_rounds, newer.pop("check", None))
     check = base.needs(base.orders(*orders), custom_checks, *filter(None, checks), push=push)
     if _takes_sent(land):
         exchange, land = _keep_sent_copy(exchange, land)

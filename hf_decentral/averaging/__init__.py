@@ -7,7 +7,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral import codecs
-from hf_decentral._later import later
+from hf_decentral._later import make_lazy_getattr
 from hf_decentral.errors import SettingsError
 from hf_decentral.names import Call, Table, parse
 from hf_decentral.names import Row as Entry
@@ -201,7 +201,9 @@ __all__ = [
     "plain",
 ]
 
-__getattr__ = later(__name__, dict.fromkeys({*__all__} - {"TABLE", "Entry", "build", "names"}, "base"))
+__getattr__ = make_lazy_getattr(
+    __name__, dict.fromkeys({*__all__} - {"TABLE", "Entry", "build", "names"}, "base")
+)
 names = TABLE.names
 
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from hf_decentral.averaging.base import Averaging, Exchange, State, mean_of_all, needs, orders, plain
 from hf_decentral.averaging.outer import build_fragment_method, diloco, prepare_anchor
 from hf_decentral.averaging.vectors import add_scaled_, check_decay, check_fraction, get_scratch, reset_state
-from hf_decentral.codecs.base import finite_
+from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
 
@@ -41,7 +41,7 @@ def pullback(alpha: float, beta: float) -> Averaging:
 
     def land(x: Tensor, arrived: Tensor, state: State) -> None:
         anchor, velocity = state["anchor"], state["momentum"].mul_(beta)
-        moved = finite_(arrived - anchor)  # a mask of infinities would give NaN
+        moved = zero_non_finite_(arrived - anchor)  # a mask of infinities would give NaN
         torch.add(arrived, velocity, out=anchor)
         velocity.add_(moved)
         x.copy_(torch.where(x == anchor, anchor, anchor + (1 - alpha) * (x - anchor)))
@@ -67,7 +67,7 @@ def palsgd(eta: float, rate: float, momentum: float) -> Averaging:
         pulled = state.scratch.get("pulled")
         if pulled is None:
             pulled = state.scratch["pulled"] = torch.empty_like(x)
-        pull = finite_(torch.sub(state["anchor"], x, out=get_scratch(state, "pull", x)))
+        pull = zero_non_finite_(torch.sub(state["anchor"], x, out=get_scratch(state, "pull", x)))
         return (yield from outer(add_scaled_(pulled.copy_(x), pull, state.local.rate, eta), round, state))
 
     return replace(outer, exchange=exchange, informed=True, delays=False)

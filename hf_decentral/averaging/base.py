@@ -173,12 +173,12 @@ class Plan:
     # The local optimizer; set only while the method checks it.
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
 
-    def of(self, rule: int) -> Plan:
+    def for_rule(self, rule: int) -> Plan:
         """Return the plan for the parameters of a rule; rule 0 is the default plan."""
         return self.others.get(rule, self)
 
     @property
-    def late_by(self) -> int:
+    def extra_delay(self) -> int:
         """The local steps for which an exchange is in flight, beyond the minimum of its order."""
         return 0 if self.delay is None else self.delay - self.order.least_delay
 
@@ -206,7 +206,7 @@ class Plan:
         self.method.check(replace(self, optimizer=optimizer))
         params = (p for group in optimizer.param_groups for p in group["params"])
         if self.method.real and any(p.is_complex() for p in params):
-            raise no_complex()
+            raise complex_parameters_error()
         for plan in self.others.values():
             plan.check_optimizer(optimizer)
 
@@ -245,7 +245,7 @@ def _is_mean_of_all(topology: Topology) -> bool:
     return len(groups) <= 1 and all(group is not None and len(group) == 1 for group in groups)
 
 
-def mutual(plan: Plan) -> None:
+def check_symmetric_rounds(plan: Plan) -> None:
     """Check that every round's weights are symmetric."""
     if not all(round.mutual for round in plan.topology.active()):
         raise SettingsError(
@@ -315,7 +315,7 @@ def oversized_message_error(codec: str, payload_bytes: int, bytes: int) -> Setti
     )
 
 
-def no_complex() -> SettingsError:
+def complex_parameters_error() -> SettingsError:
     """Return the error for complex parameters under a method that needs real ones."""
     return SettingsError(
         "complex parameters were given to an averaging method that encodes or corrects",

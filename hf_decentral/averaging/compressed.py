@@ -15,7 +15,7 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, oversized_message_error
 from hf_decentral.averaging.vectors import check_fraction, get_scratch, get_state_dtype
-from hf_decentral.codecs.base import Codec, Span, finite_, split_for_cache
+from hf_decentral.codecs.base import Codec, Span, split_for_cache, zero_non_finite_
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -50,7 +50,7 @@ def deepsqueeze(codec: Codec, gamma: float = 1.0) -> Averaging:
         for own, lost, message, step in zip(x, state["lost"], messages, moved, strict=True):
             fitted.add_(lost.add_(own), message, -1.0)
             for span in split_for_cache(own):  # each span is still in the cache for the second line
-                finite_(lost[span])
+                zero_non_finite_(lost[span])
                 own[span].add_(step[span], alpha=gamma)
         state["sent"] = state.get("sent", 0) + 1
         return x

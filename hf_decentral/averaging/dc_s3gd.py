@@ -9,7 +9,7 @@ from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd, needs, orders
 from hf_decentral.averaging.vectors import compute_row_norms, get_scratch
-from hf_decentral.codecs.base import finite_
+from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -56,7 +56,7 @@ def dc_s3gd(lam: float) -> Averaging:
         length, curved, moves, rounding = state.local.measured.sqrt().T.unsqueeze(2)
         # If the workers are equal, D is rounding error, which the scale would blow up to a full correction.
         scale = torch.where(moves > rounding, lam * length * length.square() / curved, 0.0)
-        g.add_(_compute_correction(g, length, moved, state).mul_(finite_(scale).to(moved)))
+        g.add_(_compute_correction(g, length, moved, state).mul_(zero_non_finite_(scale).to(moved)))
 
     return Averaging(
         exchange, check=needs(orders("awc"), check_sgd), gradient=gradient, measure=measure, delays=False
@@ -65,4 +65,6 @@ def dc_s3gd(lam: float) -> Averaging:
 
 def _compute_correction(g: Tensor, length: Tensor, moved: Tensor, state: State) -> Tensor:
     """Return ``g g D / length^2``; dividing first keeps small squares from underflowing."""
-    return finite_(torch.div(g, length.to(moved), out=get_scratch(state, "curved", g)).square_().mul_(moved))
+    return zero_non_finite_(
+        torch.div(g, length.to(moved), out=get_scratch(state, "curved", g)).square_().mul_(moved)
+    )

@@ -9,11 +9,11 @@ import torch
 from torch import Tensor
 from torch.autograd.profiler import record_function
 
-from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, mutual, needs
+from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, check_symmetric_rounds, needs
 from hf_decentral.averaging.vectors import get_scratch, get_state_dtype
-from hf_decentral.codecs.base import Span, finite_
+from hf_decentral.codecs.base import Span, zero_non_finite_
 from hf_decentral.codecs.low_rank import check_rank, is_worth_factorizing, list_matrices
-from hf_decentral.errors import wrong_checkpoint
+from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
@@ -48,14 +48,16 @@ def powergossip(rank: int) -> Averaging:
                 state[name] = _draw_initial_directions(parts, x).expand(shape).clone()
             elif state[name].shape != shape:
                 before = f"averaging '{name}' of {list(state[name].shape)}"
-                raise wrong_checkpoint(before, f"one of {list(shape)}")
+                raise checkpoint_mismatch_error(before, f"one of {list(shape)}")
             state.scratch[name] = torch.empty_like(state[name])
 
     def message(x: Tensor, state: State) -> int:
         parts: _MessageLayout = state.scratch["parts"]
         return (parts.left + parts.right) * get_state_dtype(x).itemsize
 
-    return Averaging(_exchange, prepare, needs(mutual), background=True, repeats=True, message=message)
+    return Averaging(
+        _exchange, prepare, needs(check_symmetric_rounds), background=True, repeats=True, message=message
+    )
 
 
 def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
@@ -116,7 +118,7 @@ def _compute_difference(own: Tensor, theirs: Tensor, weight: float) -> Tensor:
     Both sides get the same bits. Entries that are not finite become zero.
     """
     theirs.sub_(own)
-    return finite_(theirs.neg_() if weight < 0 else theirs)
+    return zero_non_finite_(theirs.neg_() if weight < 0 else theirs)
 
 
 class _FactorizedMatrix(NamedTuple):

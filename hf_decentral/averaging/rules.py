@@ -34,7 +34,7 @@ class Rule(NamedTuple):
     steps: int  # steps per round; 0 means never
 
     @property
-    def mark(self) -> tuple[str, bool]:
+    def tag(self) -> tuple[str, bool]:
         """The pattern and whether it is averaged: the part of the rule that is recorded on parameters."""
         return self.names, self.steps > 0
 

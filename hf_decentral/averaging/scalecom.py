@@ -21,7 +21,7 @@ from hf_decentral.averaging.base import (
 )
 from hf_decentral.averaging.pseudo_gradients import make_restartable, request_restart, schedule_restart
 from hf_decentral.averaging.vectors import check_fraction, get_scratch, init_zeros
-from hf_decentral.codecs.base import FEW_BYTES, Codec, Span, align_bytes, finite_
+from hf_decentral.codecs.base import SMALL_BUCKET_BYTES, Codec, Span, align_bytes, zero_non_finite_
 from hf_decentral.codecs.sparse import count_selected
 from hf_decentral.rounds import Round, Row
 from hf_decentral.transport.wire import Send
@@ -49,7 +49,7 @@ def scalecom(fraction: float, beta: float) -> Averaging:
         anchor, lost = state["anchor"], state["lost"]
         turn = state.get("sent", 0)
         # The local update. Subtracting nearby values first keeps its precision.
-        update = finite_(torch.sub(x, anchor, out=get_scratch(state, "update", x)))
+        update = zero_non_finite_(torch.sub(x, anchor, out=get_scratch(state, "update", x)))
         total = torch.add(update, lost, out=get_scratch(state, "meant", x))
         count = count_selected(fraction, x.shape[1])
         if count < x.shape[1]:
@@ -80,7 +80,7 @@ def _prepare(
     # An index takes four bytes, but is sent half as often as its value: a broadcast against an All-Reduce.
     count, width = count_selected(fraction, x.shape[1]), x.element_size()
     sent, plain = count * (width + 2), x.shape[1] * width
-    if count < x.shape[1] and plain > FEW_BYTES and sent > plain:
+    if count < x.shape[1] and plain > SMALL_BUCKET_BYTES and sent > plain:
         raise oversized_message_error("ScaleCom", sent, plain)
     state.setdefault("anchor", x.clone())
     init_zeros(state, "lost", x)

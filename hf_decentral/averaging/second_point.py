@@ -13,7 +13,7 @@ from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_own_momentum, needs, orders
 from hf_decentral.averaging.vectors import check_decay, get_scratch, make_prepare, reset_state
-from hf_decentral.codecs.base import finite_
+from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -28,7 +28,7 @@ def _save_start(g: Tensor, x: Tensor, state: State) -> None:
 
 def _compute_update(x: Tensor, state: State) -> Tensor:
     """Return ``u``; zero where no step was taken, and for the infinities of a mask."""
-    return finite_(torch.sub(x, state.scratch.get("start", x), out=get_scratch(state, "update", x)))
+    return zero_non_finite_(torch.sub(x, state.scratch.get("start", x), out=get_scratch(state, "update", x)))
 
 
 _make_method = partial(

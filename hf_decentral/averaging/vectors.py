@@ -11,7 +11,7 @@ from hf_decentral.averaging.base import State
 from hf_decentral.codecs.base import Span
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
-from hf_decentral.transport.combine import HALF
+from hf_decentral.transport.combine import HALF_DTYPES
 
 
 def check_decay(**decays: float) -> None:
@@ -48,7 +48,7 @@ def add_scaled_(x: Tensor, y: Tensor, factor: Rate, sign: float = 1.0) -> Tensor
 
 def get_state_dtype(x: Tensor) -> torch.dtype:
     """Return the dtype in which to accumulate values of ``x``: at least float32."""
-    return torch.float32 if x.dtype in HALF else x.dtype
+    return torch.float32 if x.dtype in HALF_DTYPES else x.dtype
 
 
 def init_zeros(state: State, name: str, x: Tensor) -> None:

@@ -23,11 +23,11 @@ _PROCESS_BYTES = 4e8  # memory of a worker that has imported torch and transform
 def main(settings: Benchmark | Calibration, words: Sequence[str]) -> None:
     """Run the benchmark or calibration and report it. Workers started here get ``words`` as arguments."""
     if isinstance(settings, Calibration):
-        check_out(Path(settings.out))
+        check_output_path(Path(settings.out))
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
         _run_worker(settings)
         return
-    with launch.ended_in_order():
+    with launch.exit_on_signals():
         _check_before_launch(settings)
         _get_report_module(settings).report_result(settings, launch.run_cli_workers(settings, words))
 
@@ -92,7 +92,7 @@ def _check_before_launch(settings: Benchmark | Calibration) -> None:
         )
 
 
-def check_out(path: Path) -> None:
+def check_output_path(path: Path) -> None:
     """Check before anything is measured that the result can be written, on worker 0's host."""
     if os.environ.get("GROUP_RANK", os.environ.get("NODE_RANK", "0")) != "0":
         return

@@ -26,7 +26,7 @@ from hf_decentral.bench.calibrate_report import FAILURE_KEY, find_disturbances, 
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.bench.models import TrainingRun, World, build_model, count_parameter_bytes, init_world
 from hf_decentral.bench.settings import Calibration
-from hf_decentral.bench.variants import Variant, read
+from hf_decentral.bench.variants import Variant, parse_variant
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.sources import resolve_settings
@@ -35,8 +35,8 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.timing.calibration import Measurements, measure_cluster
 from hf_decentral.timing.candidates import Candidate
 from hf_decentral.timing.codec_costs import get_trained_shapes
-from hf_decentral.timing.iteration import DDP_BUCKET, MIB, step_seconds
-from hf_decentral.timing.measured import Measured, content
+from hf_decentral.timing.iteration import DDP_BUCKET, MIB, simulate_step_time
+from hf_decentral.timing.measured import Measured, to_file_content
 from hf_decentral.timing.predict import build_method
 from hf_decentral.timing.probe import Progress, translate_connection_errors
 from hf_decentral.timing.timers import StepSummary, StepTimer
@@ -97,9 +97,9 @@ def run_calibration(
         disturbed = find_disturbances(measurements.steps, measurements.probed, measured, loads)
         if world.workers > 1 and (settings.force or not disturbed):
             incomplete = _note_failure(measured, _overhead_error("a worker was killed"))
-            save_partial({"measured": content(incomplete), "disturbed": disturbed})
+            save_partial({"measured": to_file_content(incomplete), "disturbed": disturbed})
             measured = _add_overheads(measured, measurements, settings, world, progress)
-        return {"measured": content(measured), "disturbed": disturbed}
+        return {"measured": to_file_content(measured), "disturbed": disturbed}
     finally:
         if dist.is_initialized():
             dist.destroy_process_group()
@@ -107,7 +107,7 @@ def run_calibration(
 
 def time_steps(settings: Calibration, world: World, seconds: float, progress: Progress) -> StepSummary:
     """Time steps without communication, the same number on every worker. Collective."""
-    trainee = TrainingRun(read("none"), settings, world)
+    trainee = TrainingRun(parse_variant("none"), settings, world)
     optimizer: Any = trainee.loop.optimizer  # never None without communication
     timer = StepTimer(optimizer, trainee.loop.module)
     until = read_clock(world.device) + seconds
@@ -194,7 +194,7 @@ def _add_overheads(
             least = sum(predict_without_overhead(measured, name)[0] for name in names)
             least *= _WARMUP + _MIN_OVERHEAD_STEPS
             if least > _MAX_OVERHEAD_OVERRUN * seconds:
-                alone = _SOLO_STEPS * measured.cluster.law.mean
+                alone = _SOLO_STEPS * measured.cluster.distribution.mean
                 share = seconds / (least + alone)
                 settings = shrink_workload(settings, measured, world.worker, share)
                 workload = measurements.to_measured(
@@ -227,7 +227,7 @@ def _overhead_error(cause: str) -> LaunchError:
 
 def shrink_workload(settings: Calibration, measured: Measured, worker: int, share: float) -> Calibration:
     """Return settings for an emulated model with ``share`` of the parameters and of the step time."""
-    own = measured.cluster.law.mean * measured.cluster.slow.get(worker, 1.0)
+    own = measured.cluster.distribution.mean * measured.cluster.slow.get(worker, 1.0)
     return replace(
         settings,
         shapes="uniform",
@@ -263,7 +263,7 @@ def measure_overheads(
     for overhead, name in _list_overhead_topologies(measured):
         expected, copies = predict_without_overhead(measured, name)
         steps = int(min(max(share / expected - _WARMUP, _MIN_OVERHEAD_STEPS), _MAX_OVERHEAD_STEPS))
-        trainee = make(read(_get_ddp_variant(measured) if name == ALLREDUCE else name))
+        trainee = make(parse_variant(_get_ddp_variant(measured) if name == ALLREDUCE else name))
         took, _ = trainee.time_steps(0, _WARMUP, steps + steps % 2)
         trainee.close()
         del trainee
@@ -282,5 +282,5 @@ def _get_ddp_variant(measured: Measured) -> str:
 def predict_without_overhead(measured: Measured, name: str) -> tuple[float, float]:
     """Return the predicted step time without overhead, and the number of copies that a worker sends."""
     rounds = None if name == ALLREDUCE else topology.build(name, measured.workers, measured.hosts)
-    took, sent = step_seconds(measured, build_method(measured, Candidate(name, PLAIN, rounds)))
+    took, sent = simulate_step_time(measured, build_method(measured, Candidate(name, PLAIN, rounds)))
     return took, 1.0 if rounds is None else sent / measured.work.parameter_bytes

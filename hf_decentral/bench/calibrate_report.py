@@ -49,7 +49,7 @@ def find_disturbances(
                 f"to compute a step (quartiles {spread:.0%} apart, at most {MAX_STEP_SPREAD:.0%}"
                 f"{_describe_load(loads[worker])})"
             )
-    step = measured.cluster.law.mean
+    step = measured.cluster.distribution.mean
     for name, line in get_link_estimates(probed).items():
         transfer_seconds = measured.work.parameter_bytes * 8 / line.bits_per_second
         if line.spread > MAX_LINK_SPREAD and line.spread * transfer_seconds > NEGLIGIBLE_STEP_SHARE * step:
@@ -110,8 +110,8 @@ def format_rows(measured: Measured) -> Iterator[tuple[str, str, str]]:
     """Yield the rows of the table: quantity, measured value and uncertainty."""
     cluster, work = measured.cluster, measured.work
     uncertainty = {name: f"{value:.1%}" for name, value in measured.uncertainty.items()}
-    mean = cluster.law.mean
-    yield "forward and backward", f"{_format_ms(mean)}, {cluster.law.kind}", uncertainty["compute"]
+    mean = cluster.distribution.mean
+    yield "forward and backward", f"{_format_ms(mean)}, {cluster.distribution.kind}", uncertainty["compute"]
     if cluster.slow:
         yield "workers that are always slower", _format_slow_workers(cluster.slow), ""
     if cluster.correlation:

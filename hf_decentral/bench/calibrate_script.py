@@ -16,7 +16,7 @@ from hf_decentral import run
 from hf_decentral.config.strategy import AUTO
 from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.trial import TRIAL
+from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.run.loop import UnmodifiedLoopPlugin
 from hf_decentral.trainer.trainers import Decentralized
 
@@ -68,7 +68,7 @@ def _get_mtime(path: Path) -> int | None:
     return path.stat().st_mtime_ns if path.exists() else None
 
 
-def measure(words: Sequence[str], out: Path) -> None:
+def calibrate_script(words: Sequence[str], out: Path) -> None:
     """Run a script with its arguments until it is measured, and write the cluster file. Collective."""
     out = out.absolute()  # the script may change the directory
     before = _get_mtime(out)
@@ -76,6 +76,6 @@ def measure(words: Sequence[str], out: Path) -> None:
     if os.environ["RANK"] == "0" and _get_mtime(out) == before:
         raise LaunchError(
             f"the script ended and {out} was not written",
-            f"expected a new run of at least {TRIAL} optimizer steps",
+            f"expected a new run of at least {TRIAL_STEPS} optimizer steps",
             "let it train for more steps, and do not resume from a checkpoint",
         )

@@ -49,7 +49,7 @@ class Loopback:
         """The environment variables with which workers find each other."""
         return {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port()), "GLOO_SOCKET_IFNAME": "lo"}
 
-    def inside(self, host: int, command: Sequence[str]) -> list[str]:
+    def wrap_command(self, host: int, command: Sequence[str]) -> list[str]:
         """Return the command unchanged: loopback hosts need no wrapper."""
         return list(command)
 
@@ -67,10 +67,10 @@ def run_cli_workers(settings: Settings, words: Sequence[str]) -> dict[str, Any]:
         more = {RESULT_FILE_VARIABLE: str(result)}
         try:
             if settings.link == "none":
-                run(Loopback(hosts), workers_per_host, command, more)
+                run_workers(Loopback(hosts), workers_per_host, command, more)
             else:
                 with Namespaces(settings.get_link_rates(hosts), settings.latency) as shaped:
-                    run(shaped, workers_per_host, command, more)
+                    run_workers(shaped, workers_per_host, command, more)
         except LaunchError:
             if not result.exists():
                 raise
@@ -78,7 +78,7 @@ def run_cli_workers(settings: Settings, words: Sequence[str]) -> dict[str, Any]:
         return content
 
 
-def run(
+def run_workers(
     hosts: Hosts, workers_per_host: int, command: Sequence[str], extra: Mapping[str, str] | None = None
 ) -> None:
     """Run a command once per worker, and wait until all succeed. Only worker 0's output is shown.
@@ -101,10 +101,12 @@ def run(
                 environment = {**shared, **{name: str(value) for name, value in own.items()}}
                 if isinstance(hosts, Namespaces):
                     environment |= hosts.nccl_variables(host)
-                workers.append(_start_worker(hosts.inside(host, command), environment, log, shown=rank == 0))
+                workers.append(
+                    _start_worker(hosts.wrap_command(host, command), environment, log, shown=rank == 0)
+                )
             failed = _wait_for_workers(workers)
         finally:
-            end(workers)
+            terminate_workers(workers)
         if failed is None:
             return
         if failed:  # worker 0 wrote to this terminal already
@@ -119,7 +121,7 @@ def run(
         )
 
 
-def end(workers: Sequence[subprocess.Popen[bytes]]) -> None:
+def terminate_workers(workers: Sequence[subprocess.Popen[bytes]]) -> None:
     """Stop the running workers and their children: SIGTERM first, then SIGKILL after a grace period."""
     running = [worker for worker in workers if worker.poll() is None]
     for worker in running:
@@ -138,7 +140,7 @@ _received_signals: list[int] = []  # signals that asked this process to end
 
 
 @contextmanager
-def ended_in_order() -> Iterator[None]:
+def exit_on_signals() -> Iterator[None]:
     """Turn SIGTERM and SIGHUP inside the block into ``SystemExit``, so that cleanup code runs."""
 
     def raise_exit(number: int, frame: object) -> None:

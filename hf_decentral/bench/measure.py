@@ -27,7 +27,7 @@ from hf_decentral.bench.models import (
     increase_per_step,
     init_world,
 )
-from hf_decentral.bench.namespaces import sent_bytes
+from hf_decentral.bench.namespaces import read_host_sent_bytes
 from hf_decentral.bench.settings import Benchmark
 from hf_decentral.bench.variants import BUCKETS, Variant, parse_variants
 from hf_decentral.engine import Gossip
@@ -64,7 +64,7 @@ def make_byte_counter(
     With other backends only this package's variants count bytes; the others give None.
     """
     if shaped:
-        return lambda handle: float(sent_bytes()) if local_rank == 0 else 0.0
+        return lambda handle: float(read_host_sent_bytes()) if local_rank == 0 else 0.0
     if backend == "gloo" and hasattr(socket, "TCP_INFO"):
         return lambda handle: float(count_socket_bytes())
     return lambda handle: None if handle is None else handle.sent_bytes

@@ -90,13 +90,13 @@ class Namespaces:
         """Return the IP address at which the other hosts reach this one."""
         return f"{self._net}.{host + 1}"
 
-    def inside(self, host: int, command: Sequence[str]) -> list[str]:
+    def wrap_command(self, host: int, command: Sequence[str]) -> list[str]:
         """Return the command line that runs ``command`` inside a host."""
         return ["ip", "netns", "exec", f"{self._name}n{host}", *command]
 
     def sent_bytes(self, host: int) -> int:
         """Return the bytes that a host has sent since it was created, including frame headers."""
-        return _parse_sent_bytes(_run_command(*self.inside(host, _STATISTICS_COMMAND)))
+        return _parse_sent_bytes(_run_command(*self.wrap_command(host, _STATISTICS_COMMAND)))
 
     def remove(self) -> None:
         """Remove all namespaces and devices. A second Ctrl-C cannot interrupt this."""
@@ -141,7 +141,7 @@ class Namespaces:
             ("ip", "link", "set", "lo", "up"),
             _make_shaper_command(DEVICE, rate),
         ):
-            _run_command(*self.inside(host, words))
+            _run_command(*self.wrap_command(host, words))
         if netem:
             delay = ("netem", "delay", f"{self.latency * 1e6:.0f}us", "limit", _NETEM_QUEUE_FRAMES)
             _run_command("tc", "qdisc", "replace", "dev", port, "root", "handle", "1:", *delay)
@@ -160,7 +160,7 @@ class UserNamespaces(Namespaces):
         # An ordinary user's PATH often lacks tc.
         self._path = os.pathsep.join([*os.get_exec_path(), "/usr/sbin", "/sbin"])
 
-    def inside(self, host: int, command: Sequence[str]) -> list[str]:
+    def wrap_command(self, host: int, command: Sequence[str]) -> list[str]:
         """Return the command that runs ``command`` inside a host."""
         return [*self._nsenter_command(self._holders[host + 1]), *command]
 
@@ -231,7 +231,7 @@ def check_requirements() -> None:
             )
 
 
-def sent_bytes() -> int:
+def read_host_sent_bytes() -> int:
     """Return the bytes that this process's host has sent, as its shaper counts them: with all frame headers.
 
     The device's ``tx_bytes`` would count only one header where the kernel batches several frames.

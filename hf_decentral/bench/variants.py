@@ -267,7 +267,7 @@ class Variant:
         return self.entry.make is not _build_gossip
 
 
-def read(name: str) -> Variant:
+def parse_variant(name: str) -> Variant:
     """Parse a name such as ``"ddp:4mb"`` or ``"aer+int4"``."""
     family, colon, argument = name.partition(":")
     if family in TABLE:
@@ -284,7 +284,7 @@ def read(name: str) -> Variant:
 
 def parse_variants(names: Sequence[str], hosts: int, workers_per_host: int = 1) -> list[Variant]:
     """Parse all names, and check that each topology supports this number of hosts and workers."""
-    variants = [read(name) for name in names]
+    variants = [parse_variant(name) for name in names]
     for variant in variants:
         if not variant.skips_on_error:
             name, _, switches = _split_gossip_name(variant.name)

@@ -118,7 +118,7 @@ class Preemption:
         rank, number = self._cause or (self._rank, signal.SIGTERM)
         self._ending.set()
         try:
-            last_round.settle_rounds(_gather_from_ranks)
+            last_round.reconcile_rounds(_gather_from_ranks)
             with stopping.final_save():
                 folder = save()
             if self._rank == 0:
@@ -214,9 +214,11 @@ class LoopPreemption:
             accelerator.end_training = partial(self._end_training, accelerator.end_training)
         # Gradients of an unfinished accumulation window are in no checkpoint.
         if accelerator.sync_gradients and self._active.should_stop():
-            self._active.save_and_exit(self.saver(save))
+            self._active.save_and_exit(self.make_save_function(save))
 
-    def saver(self, save: str | os.PathLike[str] | Callable[[], object] | None) -> Callable[[], object]:
+    def make_save_function(
+        self, save: str | os.PathLike[str] | Callable[[], object] | None
+    ) -> Callable[[], object]:
         """Return ``save`` if it is a function, else one that calls ``save_state`` with that folder."""
         return save if callable(save) else partial(self._accelerator.save_state, save)
 

@@ -24,7 +24,7 @@ class Progress:
         self._done = 0
         self._loaded: int | None = None
 
-    def first_step(self, given: int | None, total: int, announce: bool) -> int:
+    def get_first_step(self, given: int | None, total: int, announce: bool) -> int:
         """Return the step to start at: ``given``, else that of a newly loaded checkpoint, else 0."""
         loaded, self._loaded = self._loaded, None
         if given is not None or loaded is None:

@@ -35,16 +35,16 @@ class Calibrate(Calibration):
     def run(self) -> None:
         """Measure the built-in model or the given script, and write the cluster file."""
         self.check()
-        from hf_decentral.bench.app import check_out, main
+        from hf_decentral.bench.app import check_output_path, main
 
         if not self.script:
             main(self, sys.argv[1:])
             return
         self._check_script()
-        check_out(Path(self.out))
-        from hf_decentral.bench.calibrate_script import measure
+        check_output_path(Path(self.out))
+        from hf_decentral.bench.calibrate_script import calibrate_script
 
-        measure(self.script, Path(self.out))
+        calibrate_script(self.script, Path(self.out))
 
     def _check_script(self) -> None:
         given = [

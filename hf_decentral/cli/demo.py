@@ -6,13 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hf_decentral.config.options import option
-from hf_decentral.experiments.catalog import TASKS, find
+from hf_decentral.experiments.catalog import TASKS
 from hf_decentral.experiments.reproduce_settings import VARIANTS_HELP, ReproduceSettings
-from hf_decentral.experiments.results import steps_done
 from hf_decentral.experiments.runner import Runner
 from hf_decentral.files import make_console
-
-__all__ = ["Demo", "find", "steps_done"]
 
 _TINY_SIZE = TASKS["gpt2"].sizes["tiny"]
 DEFAULT_SECONDS = 50
@@ -39,7 +36,7 @@ class Demo:
     def run(self) -> None:
         """Train all variants from the start, and compare them."""
         default = {"seconds": DEFAULT_SECONDS} if self.steps is None and self.seconds is None else {}
-        experiment = ReproduceSettings("gpt2", **vars(self) | default).experiment()
+        experiment = ReproduceSettings("gpt2", **vars(self) | default).build_experiment()
         Runner(
             experiment, make_console(), self.output_dir / "demo.png", self.json, reuse=False, with_paper=False
         ).run()

@@ -51,7 +51,12 @@ class Plan(PlanSettings):
         self.check()
         measured, notes = self.load_cluster()
         from hf_decentral.timing import prices
-        from hf_decentral.timing.planning import launch_command, launch_file, plan, scaling
+        from hf_decentral.timing.planning import (
+            format_launch_command,
+            format_launch_file,
+            plan,
+            predict_scaling,
+        )
 
         topologies, averagings = self.parse_list_flag("topology"), self.parse_list_flag("averaging")
         planned = plan(
@@ -61,11 +66,11 @@ class Plan(PlanSettings):
             steps=self.steps,
             global_batch=self.global_batch,
             price=self.price,
-            prices=None if self.prices is None else prices.read(self.prices),
+            prices=None if self.prices is None else prices.read_step_ratios(self.prices),
         )
         # These may raise, so compute them before anything is printed.
-        launch = None if self.write is None else launch_file(measured, planned.recommendation)
-        points = [] if self.png is None else scaling(measured, topologies, averagings)
+        launch = None if self.write is None else format_launch_file(measured, planned.recommendation)
+        points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
         show(_wrap_lines([f"recommended: {planned.recommendation.why}", "", describe_cluster(measured), ""]))
@@ -81,7 +86,7 @@ class Plan(PlanSettings):
             plot_scaling(measured, points, self.png)
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
-            show(launch_command(measured, self.write))
+            show(format_launch_command(measured, self.write))
 
 
 def _wrap_lines(lines: Sequence[str]) -> str:

@@ -6,15 +6,8 @@ from dataclasses import MISSING, dataclass
 from pathlib import Path
 
 from hf_decentral.config.options import option
-from hf_decentral.experiments.compare import compare, time_to_loss, verdict
-from hf_decentral.experiments.plots import plot
 from hf_decentral.experiments.report import load
-from hf_decentral.experiments.results import Finished, read_run
-from hf_decentral.experiments.tables import table
 from hf_decentral.files import make_console, write_json
-
-# Copies of the released scripts import these from here.
-__all__ = ["Finished", "Report", "compare", "plot", "read_run", "table", "time_to_loss", "verdict"]
 
 
 @dataclass(frozen=True)

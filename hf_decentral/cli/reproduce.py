@@ -19,7 +19,7 @@ class Reproduce(ReproduceSettings):
 
     def run(self) -> None:
         """Train the unfinished runs, and print the comparison."""
-        experiment = self.experiment()
+        experiment = self.build_experiment()
         png, json = experiment.output_dir / "report.png", self.json or experiment.output_dir / "report.json"
         runner = Runner(experiment, make_console(), png, json, overwrite=self.overwrite)
         if self.dry_run:

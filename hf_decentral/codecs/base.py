@@ -86,7 +86,7 @@ class Codec(ABC):
 
     def _zero_non_finite(self, x: Tensor) -> Tensor:
         """Zero the elements that are not finite, in place, unless this codec propagates them."""
-        return x if self.spreads else finite_(x)
+        return x if self.spreads else zero_non_finite_(x)
 
     def _get_scratch(self, name: str, numel: int, like: Tensor, dtype: torch.dtype) -> Tensor:
         """Return a reusable scratch tensor, one per thread and stream, since those may run concurrently."""
@@ -98,7 +98,7 @@ class Codec(ABC):
         return buffer[:numel]
 
 
-FEW_BYTES = 4096
+SMALL_BUCKET_BYTES = 4096
 """Below this many bytes of parameters, padding alone can make a message larger than its input."""
 
 
@@ -122,6 +122,6 @@ def add_unfused_(out: Tensor, values: Tensor, weight: float) -> None:
         out.add_(values.mul_(weight))
 
 
-def finite_(x: Tensor) -> Tensor:
+def zero_non_finite_(x: Tensor) -> Tensor:
     """Replace elements that are not finite by zero, in place."""
     return x.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, Span, align_bytes, finite_
+from hf_decentral.codecs.base import Codec, Span, align_bytes, zero_non_finite_
 from hf_decentral.errors import out_of_range
 
 
@@ -47,7 +47,7 @@ class LowRank(Codec):
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
         """Write each matrix's factors, or the matrix itself if that is smaller."""
-        buffer = finite_(self._get_scratch("x", x.numel(), x, torch.float32).copy_(x))
+        buffer = zero_non_finite_(self._get_scratch("x", x.numel(), x, torch.float32).copy_(x))
         for matrix, left, right in self._split_message(buffer, code):
             if right is None:
                 left.copy_(matrix)

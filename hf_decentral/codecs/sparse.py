@@ -8,7 +8,7 @@ import random
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, align_bytes, finite_
+from hf_decentral.codecs.base import Codec, align_bytes, zero_non_finite_
 from hf_decentral.errors import out_of_range
 
 
@@ -37,10 +37,12 @@ class TopK(_Sparsifier):
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
         """Write the indices and values of the largest elements."""
         indices, values = self._split_message(code, x.numel())
-        magnitudes = finite_(torch.abs(x, out=self._get_scratch("magnitudes", x.numel(), x, x.dtype)))
+        magnitudes = zero_non_finite_(
+            torch.abs(x, out=self._get_scratch("magnitudes", x.numel(), x, x.dtype))
+        )
         largest = torch.topk(magnitudes, len(indices), sorted=False).indices
         indices.copy_(largest)
-        values.copy_(finite_(x[largest]))
+        values.copy_(zero_non_finite_(x[largest]))
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
         """Add ``weight`` times the values to ``out`` at their indices."""
@@ -73,7 +75,7 @@ class RandomK(_Sparsifier):
         values = self._view_values(code, x.numel())
         values[: len(first)].copy_(first)
         values[len(first) :].copy_(rest)
-        finite_(values)
+        zero_non_finite_(values)
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
         """Add ``weight`` times the values to their slice of ``out``."""

@@ -23,8 +23,8 @@ Shapes = Mapping[str, Sequence[int]]
 
 SMALLEST_MATRIX = 1024  # elements; smaller tensors, and vectors, are not quantized
 SCALE_BITS = 16
-_PIECES = 11  # chunks per model: more would overlap better with backward, and launch more kernels
-_SMALLEST_PIECE, _LARGEST_PIECE = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
+_CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
+_SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
 _LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
 _LARGEST_TILE = 1 << 17  # elements; in larger tiles an outlier would coarsen more of its neighbours
 _WIDE = 64  # matrices with at least this many rows and columns can share a tile shape with little padding
@@ -125,7 +125,9 @@ def _split_axis(length: int, side: int) -> Iterator[_TileRun]:
 
 def choose_chunk_size(numbers: int, on_cpu: bool = False) -> int:
     """Return the target number of elements per chunk, for a model with ``numbers`` of them."""
-    return min(max(_SMALLEST_PIECE, numbers // _PIECES), _LARGEST_ON_CPU if on_cpu else _LARGEST_PIECE)
+    return min(
+        max(_SMALLEST_CHUNK, numbers // _CHUNKS_PER_MODEL), _LARGEST_ON_CPU if on_cpu else _LARGEST_CHUNK
+    )
 
 
 def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None) -> list[Chunk]:
@@ -139,7 +141,7 @@ def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None)
         bits: per quantized element; None quantizes nothing. Thin matrices take at least 4.
     """
     if bits and bits < 4:  # a chunk takes twice the operations there, and a third of the bytes
-        size = max(size * 4 // 3, 2 * min(size, _SMALLEST_PIECE))
+        size = max(size * 4 // 3, 2 * min(size, _SMALLEST_CHUNK))
     kinds: dict[tuple[int, ...], list[Rows]] = defaultdict(list)
     for name, shape in shapes.items():
         sides, numel = [side for side in shape if side != 1], math.prod(shape)

@@ -13,7 +13,7 @@ from hf_decentral.averaging.rules import parse_rules
 from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, check_for_all_reduce, check_for_gossip
 from hf_decentral.config.settings import Settings, import_algorithms
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, Strategy, is_auto
-from hf_decentral.errors import SettingsError, no_period, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range, unsupported_period_error
 from hf_decentral.network import LIGHTHOUSE_COMM_TIMEOUT, split_address
 
 
@@ -35,7 +35,7 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
     name, own = values["algorithm"], ranks["algorithm"]
     if name is None:
         if values["period"] is not None:
-            raise no_period(None, values["topology"], values["period"])
+            raise unsupported_period_error(None, values["topology"], values["period"])
         return
     algorithm = import_algorithms().build(name)
     if algorithm.alone:

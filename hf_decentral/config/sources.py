@@ -18,7 +18,7 @@ from hf_decentral.config.reconcile import reconcile_settings
 from hf_decentral.config.settings import NAMES, Settings, parse_setting
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import unknown_name
-from hf_decentral.startup import launcher_config
+from hf_decentral.startup import find_launcher_config
 
 # Set by `hf-decentral launch`: the averaging of a run that uses All-Reduce because nothing names a topology.
 _DEFAULT_AVERAGING = "DECENTRAL_DEFAULT_AVERAGING"
@@ -85,7 +85,7 @@ def _read_sources(environment: Mapping[str, str]) -> list[tuple[str, dict[str, A
     places = [("environment", {key.removeprefix(PREFIX): value for key, value in own.items() if value})]
     if config:
         places.append((config, read_settings(Path(config), "DECENTRAL_CONFIG", NAMES, plain=True)))
-    path = launcher_config()
+    path = find_launcher_config()
     if path is not None:
         places.append((str(path), read_settings(path, "accelerate launch --config_file", NAMES, plain=False)))
     return places

@@ -17,7 +17,7 @@ from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import open_store, own_address
 from hf_decentral.elastic.quorum import MAX_FAILED_JOINS, REFUSAL_TIMEOUTS, Status, on_loopback
 from hf_decentral.errors import SettingsError
-from hf_decentral.network import source_address, split_address
+from hf_decentral.network import get_source_address, split_address
 
 _CONNECT_SECONDS, _RETRY_SECONDS, _TRIES = 5.0, 0.5, 3
 _TRIAL_STEPS = 2  # a gossiping host first exchanges in its second step
@@ -81,7 +81,7 @@ class Reachability:
             with suppress(OSError, ValueError):
                 if not on_loopback(host):
                     # Numeric only: looking up a name would hold up the quorum.
-                    own = source_address(str(ipaddress.ip_address(split_address(host.store)[0])))
+                    own = get_source_address(str(ipaddress.ip_address(split_address(host.store)[0])))
                     if not ipaddress.ip_address(own).is_loopback:
                         self._open_store(own)
                         return

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.elastic.group import Group, Job, Tag, choose_plain_chunk_size, mean_steps
-from hf_decentral.engine.all_reduce import WORTH_COMPILING
+from hf_decentral.engine.all_reduce import MIN_ELEMENTS_TO_COMPILE
 from hf_decentral.engine.reduction import Reduction
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps
 
@@ -50,7 +50,9 @@ class GradientMean:
         self._reduction: Reduction | None = None
         self._chunks: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
         if averaging in QUANTIZED and group.size > 1:
-            self._split_quantized(QUANTIZED[averaging], flat.device, fuse and len(flat) >= WORTH_COMPILING)
+            self._split_quantized(
+                QUANTIZED[averaging], flat.device, fuse and len(flat) >= MIN_ELEMENTS_TO_COMPILE
+            )
         else:
             self._split_plain(flat, sizes, torch.bfloat16 if averaging == "bf16" else flat.dtype)
         self._reset()
@@ -61,8 +63,8 @@ class GradientMean:
             shapes, bits, Position(self.group.rank, self.group.size), device
         )
         if fuse:
-            reduction.fuse()
-        for chunk in reduction.pieces:
+            reduction.compile_quantizers()
+        for chunk in reduction.chunks:
             self._chunks.append(([p.name for p in chunk.parts], partial(reduction.steps, chunk, self.means)))
         order = {name: index for index, name in enumerate(shapes)}
         self._chunks.sort(key=lambda chunk: max(order[name] for name in chunk[0]))

@@ -19,8 +19,8 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.elastic.staging import Staging
 from hf_decentral.errors import LaunchError
-from hf_decentral.network import join_address, source_address, split_address
-from hf_decentral.transport.background import Background
+from hf_decentral.network import get_source_address, join_address, split_address
+from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.collectives import Exchange, Hop, Steps
 from hf_decentral.transport.lost import describe_cause
 
@@ -48,7 +48,7 @@ def own_address(lighthouse: str) -> str:
         if interface:
             addresses = {entry.family: entry.address for entry in psutil.net_if_addrs()[interface][::-1]}
             return str(addresses.get(socket.AF_INET) or addresses[socket.AF_INET6])
-        return source_address(split_address(lighthouse)[0])
+        return get_source_address(split_address(lighthouse)[0])
     except (OSError, KeyError) as error:
         where = f"on GLOO_SOCKET_IFNAME={interface}" if interface else f"that reaches {lighthouse} ({error})"
         raise LaunchError(
@@ -74,7 +74,7 @@ def _translate_gloo_errors() -> Iterator[None]:
         raise GroupBroken(describe_cause(error)) from None
 
 
-def _start_job(lane: Background, work: Callable[[], Any]) -> Job:
+def _start_job(lane: BackgroundThread, work: Callable[[], Any]) -> Job:
     """Start work on a thread. A failure is kept as text, since its traceback would keep buffers alive."""
 
     def attempt() -> tuple[Any, str | None]:
@@ -120,7 +120,7 @@ class Group:
         self._gloo: Any = None
         self._closed = False
         self._next_barrier: dict[Tag, list[Any]] = {}
-        self._lanes = [Background() for _ in range(3)]
+        self._lanes = [BackgroundThread() for _ in range(3)]
 
     def connect(self, store: str, name: str, address: str) -> None:
         """Connect to the other members. Blocks."""
@@ -244,7 +244,7 @@ class Group:
                 self.finish(self.probe(peer), 0.001)
         self._closed, self._gloo = True, None
         self._next_barrier.clear()
-        self._lanes = [Background() for _ in self._lanes]
+        self._lanes = [BackgroundThread() for _ in self._lanes]
 
 
 def choose_plain_chunk_size(values: Tensor, hosts: int) -> int:

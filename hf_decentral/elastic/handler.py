@@ -23,11 +23,11 @@ from hf_decentral.elastic.group import Tag, mean_steps
 from hf_decentral.elastic.host import Host
 from hf_decentral.elastic.membership import EndedEarly, Membership
 from hf_decentral.elastic.state import TrainingState
-from hf_decentral.engine.handler import SyncConfig, SyncHandler, loop_without_steps
+from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_step_loop_error
 from hf_decentral.engine.parameters import get_params
 from hf_decentral.engine.tally import Counters, Faults
 from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
-from hf_decentral.transport.processes import ring_share
+from hf_decentral.transport.processes import ring_traffic_factor
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -180,7 +180,7 @@ class ElasticHandler(SyncHandler):
     def backward(self, syncs: bool) -> AbstractContextManager[None]:
         """Refuse a loop that would train alone."""
         if not self.joined:
-            raise loop_without_steps()
+            raise make_step_loop_error()
         return super().backward(syncs)
 
     def mean(self, value: float) -> float:
@@ -236,10 +236,10 @@ class ElasticHandler(SyncHandler):
 
     def read_counters(self) -> Counters:
         """Return the traffic of this host, and what DDP would send among the live ones."""
-        share = ring_share(len(self.slots) * self.config.workers) if len(self.slots) > 1 else 0.0
+        share = ring_traffic_factor(len(self.slots) * self.config.workers) if len(self.slots) > 1 else 0.0
         return Counters(self.sent_bytes, self.waited_seconds, share)
 
-    def _senders(self) -> list[Any]:
+    def _list_senders(self) -> list[Any]:
         return [self._membership] if hasattr(self, "_membership") else []
 
 

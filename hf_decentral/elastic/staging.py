@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from hf_decentral.transport.background import side_stream
+from hf_decentral.transport.background import get_side_stream
 
 
 class Staging:
@@ -20,7 +20,7 @@ class Staging:
     def __init__(self, like: Tensor | None) -> None:
         self._device = torch.device("cpu") if like is None else like.device
         on_gpu = like is not None and like.is_cuda
-        self._stream = side_stream(self._device) if on_gpu else None
+        self._stream = get_side_stream(self._device) if on_gpu else None
         self._inputs = torch.cuda.current_stream(self._device).record_event() if on_gpu else None
 
     @contextmanager

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import later
+from hf_decentral._later import make_lazy_getattr
 from hf_decentral.rounds import Order
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Gossip", "Order", "averaged", "decentralize", "gossip"]
 
-__getattr__ = later(
+__getattr__ = make_lazy_getattr(
     __name__,
     {
         "Gossip": "handle",

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _SMALLEST_COMPILED_BUCKET = 1 << 20
-WORTH_COMPILING = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
+MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
 
 
 def suggest_bucket_mb(model: nn.Module) -> float:
@@ -212,14 +212,14 @@ class QuantizedAllReduce:
 
     def compile(self) -> bool:
         """Compile the quantizer for an attached DDP model, however small; return whether that worked."""
-        return self._reductions[""].fuse()
+        return self._reductions[""].compile_quantizers()
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the quantization residuals of this process, flat, by the names of the parameters.
 
         Each process has its own: a checkpoint must keep all of them, though their names are the same.
         """
-        state = {name: r for held in self._reductions.values() for name, r in held.residuals().items()}
+        state = {name: r for held in self._reductions.values() for name, r in held.copy_residuals().items()}
         for name, rest in (*self._idle_residuals.items(), *self._accumulated.items()):
             state[name] = state[name] + rest.to(state[name]) if name in state else rest.clone()
         return state
@@ -252,7 +252,7 @@ class QuantizedAllReduce:
         self._check_open()
         reduction, buffer = self._reductions[""], bucket.buffer()
         if bucket.index() == 0:
-            self._gradients, self._unsent, self._buckets = {}, reduction.pieces, []
+            self._gradients, self._unsent, self._buckets = {}, reduction.chunks, []
         names = [self._names[id(p)] for p in bucket.parameters()]
         sizes = {name: math.prod(self._shapes[name]) for name in names}
         gradients = _split_by_name(buffer, sizes)
@@ -283,7 +283,7 @@ class QuantizedAllReduce:
             self._build_reduction(
                 "", {n: s for n, s in self._shapes.items() if n in self._gradients}, like.device
             )
-            for chunk in self._reductions[""].pieces:
+            for chunk in self._reductions[""].chunks:
                 self._pipeline.submit(self._reductions[""].steps(chunk, self._gradients), like)
             self._end_step(like)
 
@@ -317,7 +317,7 @@ class QuantizedAllReduce:
         if module not in self._reductions or self._reductions[module].sizes != sizes:
             self._build_reduction(module, shapes, buffer.device)
         reduction, gradients = self._reductions[module], self._add_leftovers(gradients)
-        for chunk in reduction.pieces:
+        for chunk in reduction.chunks:
             self._pipeline.submit(reduction.steps(chunk, gradients), buffer)
         self._pipeline.wait()
         self._step_ended = False
@@ -335,13 +335,13 @@ class QuantizedAllReduce:
     def _build_reduction(self, module: str, shapes: Shapes, device: torch.device) -> None:
         """Create the reduction for the parameters that have gradients; the others keep their residuals."""
         if module in self._reductions:
-            for name, residual in self._reductions.pop(module).residuals().items():
+            for name, residual in self._reductions.pop(module).copy_residuals().items():
                 self._idle_residuals[name] = residual + self._idle_residuals.get(name, torch.zeros(())).to(
                     residual
                 )
         reduction = Reduction(shapes, self._bits, self._pipeline.position, device, self._numel)
-        if self._numel >= WORTH_COMPILING and device.type in ("cpu", "cuda"):
-            reduction.fuse()
+        if self._numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda"):
+            reduction.compile_quantizers()
         if shapes.keys() & self._idle_residuals.keys():
             self._idle_residuals = reduction.load(self._idle_residuals)
         self._reductions[module] = reduction

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from hf_decentral.averaging.rules import find_unused_rules, is_worker_local
 from hf_decentral.engine.checks import check_parameters, check_sharded_model
 from hf_decentral.engine.handle import Gossip
-from hf_decentral.engine.handshake import Rows, build_on_all_ranks, describe_parameters, make_equal
+from hf_decentral.engine.handshake import SettingRows, build_on_all_ranks, describe_parameters, make_equal
 from hf_decentral.engine.hooks import install_hooks
 from hf_decentral.engine.parameters import find_fsdp_modules, get_params, get_trainable, reshard
 from hf_decentral.engine.plan import Order, Plan, make_plan
@@ -141,7 +141,7 @@ def replan(
         return plan
 
     # Workers that are about to load a checkpoint may be at different steps.
-    now: Rows = (("the step at which it begins", str(handle.step)),) if average else ()
+    now: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
     plan = build_on_all_ranks(transport, build, lambda plan: plan.rows + now)
     _prepare_topology(transport, plan.topology)
     handle.average_parameters() if average else handle.discard()
@@ -152,7 +152,7 @@ def replan(
 
 def _check_rules(plan: Plan, old: Plan) -> None:
     """Check that a new plan has the same rule patterns, since the parameters are already marked."""
-    if [rule.mark for rule in plan.rules] != [rule.mark for rule in old.rules]:
+    if [rule.tag for rule in plan.rules] != [rule.tag for rule in old.rules]:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given in the place of {old.averaging!r}",
             "expected the same patterns in the same order, with 'own' for the same of them",
@@ -160,7 +160,7 @@ def _check_rules(plan: Plan, old: Plan) -> None:
         )
 
 
-restore = partial(replan, average=False)
+restore_plan = partial(replan, average=False)
 """Change the plan without averaging, before a checkpoint is loaded."""
 
 
@@ -244,7 +244,7 @@ def _create_handle(optimizer: Optimizer, model: nn.Module | None, transport: Tra
     return Gossip(optimizer, describe, transport, plan)
 
 
-def _describe_settings(handle: Gossip, model: nn.Module | None) -> Rows:
+def _describe_settings(handle: Gossip, model: nn.Module | None) -> SettingRows:
     optimizer = handle.optimizer
     return (
         *handle.plan.rows,

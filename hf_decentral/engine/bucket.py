@@ -18,7 +18,7 @@ from hf_decentral.engine.parameters import count_copies, is_dense, to_local
 from hf_decentral.errors import ParameterError
 from hf_decentral.transport import Pending, Processes, Send, Transport
 
-MOST = 32  # buckets of one dtype
+MAX_BUCKETS = 32  # buckets of one dtype
 _ALIGN_BYTES = 64  # a cache line, and the widest vector register
 
 Land = Callable[[Tensor, Tensor, State], None]
@@ -143,7 +143,7 @@ class Bucket:
         self.transfer: Transfer | None = None
 
     @property
-    def begun(self) -> int | None:
+    def in_flight_step(self) -> int | None:
         """The step of the round in flight; None if there is none."""
         return None if self.transfer is None else self.transfer.step
 
@@ -161,7 +161,7 @@ class Bucket:
                 yield same, x.as_strided(shape, stride, offset)
 
     @torch.no_grad()
-    def fill(self) -> None:
+    def copy_from_params(self) -> None:
         """Copy the parameters into ``x``."""
         torch._foreach_copy_(self._views, self._params)
 
@@ -270,7 +270,7 @@ def split_into_buckets(
     buckets: list[list[list[Tensor]]] = []
     for tied in kinds.values():
         sizes = [to_local(same[0]).nbytes // workers for same in tied.values()]
-        limit = max(megabytes * 2**20, sum(sizes) / MOST)
+        limit = max(megabytes * 2**20, sum(sizes) / MAX_BUCKETS)
         filled = limit
         for same, size in zip(tied.values(), sizes, strict=True):
             if filled >= limit:

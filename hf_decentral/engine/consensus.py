@@ -17,7 +17,7 @@ from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.engine.parameters import find_fsdp_modules, is_dtensor, reshard, to_local
 from hf_decentral.engine.registry import list_handles
 from hf_decentral.transport import Transport
-from hf_decentral.transport.combine import HALF
+from hf_decentral.transport.combine import HALF_DTYPES
 
 if TYPE_CHECKING:
     from hf_decentral.engine.bucket import Bucket
@@ -30,7 +30,7 @@ def compute_distance(buckets: Iterable[Bucket], transport: Transport) -> float:
     total, device = 0.0, None
     for bucket in buckets:
         own = bucket.values()
-        own, device = own.float() if own.dtype in HALF else own, own.device
+        own, device = own.float() if own.dtype in HALF_DTYPES else own, own.device
         mean = transport.average_(own.clone())
         squares = mean.sub_(own).abs().square().sum(1, dtype=torch.float64)
         total += float(squares.mean()) / bucket.copies

@@ -50,7 +50,7 @@ class AllReduceHandler(SyncHandler):
 
     def __init__(self, config: SyncConfig) -> None:
         super().__init__(config)
-        self._coded: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
+        self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
         self._gradient_bytes = 0
         self._counters: list[RemovableHandle] = []
@@ -124,7 +124,7 @@ class AllReduceHandler(SyncHandler):
             yield
             if syncs and self.config.mesh is not None:
                 for model in map(_unwrap_compiled, self.models):
-                    if model in self._coded and self._is_check_due(model):
+                    if model in self._reducers and self._is_check_due(model):
                         self._repair_replicas(model)
 
     def _make_reduce_condition(self, model: DistributedDataParallel) -> Callable[[], bool]:
@@ -137,7 +137,7 @@ class AllReduceHandler(SyncHandler):
 
     def prepare_fsdp(self, model: nn.Module) -> None:
         """Quantize the gradients between workers."""
-        if _unwrap_compiled(model) not in self._coded:
+        if _unwrap_compiled(model) not in self._reducers:
             self._open_reducer(model).attach(model)
         self.models.append(model)
 
@@ -151,7 +151,7 @@ class AllReduceHandler(SyncHandler):
         reducer = track_groups(
             partial(QuantizedAllReduce, config.averaging, self.hosts(), timeout, config.mesh)
         )
-        self._coded[_unwrap_compiled(model)] = reducer
+        self._reducers[_unwrap_compiled(model)] = reducer
         return reducer
 
     def prepare_model(self, model: nn.Module) -> None:
@@ -163,7 +163,7 @@ class AllReduceHandler(SyncHandler):
     @contextmanager
     def _before_forward(self) -> Iterator[None]:
         self.on_forward()
-        with self.translate_errors(), self.timing_waits():  # DDP broadcasts buffers here
+        with self.translate_errors(), self.time_waits():  # DDP broadcasts buffers here
             yield
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
@@ -182,7 +182,7 @@ class AllReduceHandler(SyncHandler):
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Add an optimizer, and count the gradient bytes of its steps."""
         super().prepare_optimizer(optimizer, models)
-        self._counters.append(optimizer.register_step_post_hook(self._count))
+        self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
 
     def _check_reduced(self, optimizer: Optimizer) -> None:
         """Warn of a step inside ``no_sync()``, and drop the report, which cannot see the script's traffic."""
@@ -200,7 +200,7 @@ class AllReduceHandler(SyncHandler):
             )
 
     @_disable_dynamo
-    def _count(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._check_reduced(optimizer)
         if self.reducers:
             return  # it counts its own bytes
@@ -221,13 +221,15 @@ class AllReduceHandler(SyncHandler):
         for reducer in self.reducers:
             reducer.close()
         for model in self.models:
-            self._coded.pop(_unwrap_compiled(model), None)
+            self._reducers.pop(_unwrap_compiled(model), None)
         super().close()
 
     @property
     def reducers(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce of each model that has one."""
-        return [self._coded[model] for model in map(_unwrap_compiled, self.models) if model in self._coded]
+        return [
+            self._reducers[model] for model in map(_unwrap_compiled, self.models) if model in self._reducers
+        ]
 
     @property
     def sent_bytes(self) -> float:
@@ -235,7 +237,7 @@ class AllReduceHandler(SyncHandler):
         ring = 2 * (self.config.workers - 1) / self.config.workers * self._gradient_bytes
         return super().sent_bytes + ring
 
-    def _senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
+    def _list_senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
         return [*self.handles, *self.reducers]
 
     def state_dict(self) -> list[dict[str, Tensor]]:

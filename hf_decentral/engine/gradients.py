@@ -13,7 +13,7 @@ from hf_decentral.engine.bucket import Bucket, Buckets
 from hf_decentral.engine.consensus import average_over_shards
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.transport import Transport
-from hf_decentral.transport.combine import HALF
+from hf_decentral.transport.combine import HALF_DTYPES
 
 
 class LearningRates:
@@ -38,7 +38,7 @@ class LearningRates:
         before, vector = self._vectors.get(index, ((), x[0]))
         if before != rates or vector.shape != x.shape[1:]:
             # In half precision a small rate would round to zero, and its inverse infinite.
-            rows = x.new_ones(1, x.shape[1], dtype=torch.float32 if x.dtype in HALF else x.dtype)
+            rows = x.new_ones(1, x.shape[1], dtype=torch.float32 if x.dtype in HALF_DTYPES else x.dtype)
             for same, view in bucket.iterate_views(rows):
                 view.fill_(self._rates.get(id(same[0]), 1.0))
             vector = rows[0]
@@ -62,7 +62,7 @@ def correct_gradients(
         return
     arguments = []
     for bucket, state in zip(buckets, states, strict=True):
-        bucket.fill()
+        bucket.copy_from_params()
         state.local.stale = stale
         arguments.append((_flatten_gradients(bucket, state), bucket.x, state))
     if method.measure is not None:

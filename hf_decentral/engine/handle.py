@@ -18,7 +18,7 @@ from hf_decentral.engine.checks import Describe
 from hf_decentral.engine.method_state import WeightLoads
 from hf_decentral.engine.parameters import find_fsdp_modules, get_trainable, reshard
 from hf_decentral.engine.step import GossipStep, Phase
-from hf_decentral.errors import wrong_checkpoint
+from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.transport import Transport
@@ -171,8 +171,8 @@ class Gossip(GossipStep):
         # Inside averaged() the checkpoint holds the mean, for which nothing is in flight.
         for index, bucket in enumerate((not self._suspended and self._buckets) or ()):
             # Save what was sent only if it may differ from the parameters, which are saved anyway.
-            if bucket.begun is not None and (self.plan.late_by or bucket.is_modified()):
-                in_flight[index] = {"begun": bucket.begun, "sent": bucket.x}
+            if bucket.in_flight_step is not None and (self.plan.extra_delay or bucket.is_modified()):
+                in_flight[index] = {"begun": bucket.in_flight_step, "sent": bucket.x}
         return {
             "step": self.step,
             "combined": combined,
@@ -202,7 +202,7 @@ class Gossip(GossipStep):
         ):
             before, now = state.get(name, getattr(plan, name)), getattr(plan, name)
             if matters and before != now and str(before).replace(" ", "") != str(now).replace(" ", ""):
-                raise wrong_checkpoint(f"{name} {before!r}", f"{name} {now!r}")
+                raise checkpoint_mismatch_error(f"{name} {before!r}", f"{name} {now!r}")
         self.discard()
         self.step = int(state.get("step", 0))
         self.skipped = int(state.get("skipped", 0))

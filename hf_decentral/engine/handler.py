@@ -22,12 +22,12 @@ from hf_decentral.engine import consensus, registry, replicas
 from hf_decentral.engine.parameters import get_trainable
 from hf_decentral.engine.tally import Counters, Tally
 from hf_decentral.errors import LaunchError
-from hf_decentral.files import manual_page
+from hf_decentral.files import get_manual_path
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import Processes, find_hosts, messages
-from hf_decentral.transport.lost import Notes, describe_cause, is_connection_error
-from hf_decentral.transport.processes import gather_processes, open_transport, ring_share
+from hf_decentral.transport.lost import StatusNotes, describe_cause, is_connection_error
+from hf_decentral.transport.processes import gather_processes, open_transport, ring_traffic_factor
 from hf_decentral.transport.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
@@ -199,12 +199,12 @@ class SyncHandler:
     @property
     def sent_bytes(self) -> float:
         """Bytes that this process has sent."""
-        return self._sent.read(self._senders())
+        return self._sent.read(self._list_senders())
 
     @property
     def waited_seconds(self) -> float:
         """Seconds that this process has waited for others."""
-        return self._waited.read(self._senders())
+        return self._waited.read(self._list_senders())
 
     def read_counters(self) -> Counters:
         """Return what this process has sent to the tally's remote workers, and how long it has waited."""
@@ -215,19 +215,21 @@ class SyncHandler:
         sent = averaged + sum(own.sent_to[k] for own in transports for k in remote)
         waited = self.waited_seconds + self.stopwatch.seconds
         waited += 0.0 if self._transport is None else self._transport.waited_seconds
-        return Counters(sent, waited, ring_share(workers) if self.tally.ring_leaves else 0.0, averaged)
+        return Counters(
+            sent, waited, ring_traffic_factor(workers) if self.tally.ring_leaves else 0.0, averaged
+        )
 
-    def timing_waits(self) -> AbstractContextManager[None]:
+    def time_waits(self) -> AbstractContextManager[None]:
         """Return a context whose time the report counts as waiting."""
         return nullcontext() if self.tally.remote is None else self.stopwatch.time_block()
 
-    def _senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
+    def _list_senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
         return self.handles
 
     def _keep_totals(self) -> None:
         """Save the senders' counters before they are dropped, so that the totals do not restart."""
-        self._sent.retain(self._senders())
-        self._waited.retain(self._senders())
+        self._sent.retain(self._list_senders())
+        self._waited.retain(self._list_senders())
 
     # ---- checkpoints ----
 
@@ -287,7 +289,7 @@ class SyncHandler:
             if (transport := self._find_open_transport()) is not None:
                 raise transport.explain(error) from error
             others = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
-            raise Notes(dist.get_rank(), "before").explain(others, -1, describe_cause(error)) from error
+            raise StatusNotes(dist.get_rank(), "before").explain(others, -1, describe_cause(error)) from error
 
     def _find_open_transport(self) -> Processes | None:
         # An optimizer's comes first: it knows in which round the others wait.
@@ -306,11 +308,11 @@ def describe_workers(workers: int, processes: int) -> str:
     return f"{workers} worker{'s' * (workers != 1)}{shared}"
 
 
-def loop_without_steps() -> LaunchError:
+def make_step_loop_error() -> LaunchError:
     """Return the error for a training loop that counts its own steps."""
     return LaunchError(
         "a lighthouse was given to a training loop that counts its own steps",
         "a host that joins must continue at the step of the others",
         "attach DecentralizedPlugin and loop over plugin.steps(...) or plugin.batches(...), as "
-        f"{manual_page('fault_tolerance.md')} shows; Trainer scripts need no change",
+        f"{get_manual_path('fault_tolerance.md')} shows; Trainer scripts need no change",
     )

@@ -14,14 +14,14 @@ from torch import Tensor
 from hf_decentral.engine.checks import Describe
 from hf_decentral.engine.consensus import with_worker_axis
 from hf_decentral.engine.parameters import is_dense
-from hf_decentral.errors import MismatchError, format_by_worker, refer_to_worker, workers_disagree
+from hf_decentral.errors import MismatchError, format_by_worker, refer_to_worker, worker_mismatch_error
 from hf_decentral.transport import Transport
 
 T = TypeVar("T")
-Rows = tuple[tuple[str, str], ...]
+SettingRows = tuple[tuple[str, str], ...]
 
 
-def describe_parameters(params: Sequence[Tensor], name: Describe) -> Rows:
+def describe_parameters(params: Sequence[Tensor], name: Describe) -> SettingRows:
     """Return one named row for each parameter, so that an error can say which one differs."""
     rows = [("the number of trainable parameters", str(len(params)))]
     for p in params:
@@ -40,7 +40,7 @@ def make_equal(transport: Transport, tensors: Sequence[Tensor]) -> None:
             rows.copy_(dense)
 
 
-def check_agreement(transport: Transport, settings: Rows, error: Exception | None = None) -> None:
+def check_agreement(transport: Transport, settings: SettingRows, error: Exception | None = None) -> None:
     """Check that all workers have the same settings, and that none has failed. Collective.
 
     Args:
@@ -52,7 +52,7 @@ def check_agreement(transport: Transport, settings: Rows, error: Exception | Non
         Exception: ``error``, if this worker has one.
     """
     problem = None if error is None else str(error) or type(error).__name__
-    reports: list[tuple[Rows, str | None]] = transport.gather(
+    reports: list[tuple[SettingRows, str | None]] = transport.gather(
         _merge_shard_reports(transport.gather_shards((settings, problem)))
     )
     if error is not None:
@@ -73,7 +73,7 @@ def check_agreement(transport: Transport, settings: Rows, error: Exception | Non
         raise disagreement
 
 
-def _merge_shard_reports(processes: list[tuple[Rows, str | None]]) -> tuple[Rows, str | None]:
+def _merge_shard_reports(processes: list[tuple[SettingRows, str | None]]) -> tuple[SettingRows, str | None]:
     """Merge the settings and problems of a worker's processes into one report."""
     disagreement = _find_mismatch([rows for rows, _ in processes])
     problems = [text for _, text in processes if text is not None]
@@ -81,7 +81,7 @@ def _merge_shard_reports(processes: list[tuple[Rows, str | None]]) -> tuple[Rows
     return processes[0][0], problems[0] if problems else own
 
 
-def build_on_all_ranks(transport: Transport, make: Callable[[], T], rows: Callable[[T], Rows]) -> T:
+def build_on_all_ranks(transport: Transport, make: Callable[[], T], rows: Callable[[T], SettingRows]) -> T:
     """Call ``make`` on every rank, and return its result or raise on all of them. Collective.
 
     Args:
@@ -100,7 +100,7 @@ def build_on_all_ranks(transport: Transport, make: Callable[[], T], rows: Callab
     return value
 
 
-def _find_mismatch(settings: list[Rows]) -> MismatchError | None:
+def _find_mismatch(settings: list[SettingRows]) -> MismatchError | None:
     """Return the error for the first setting that differs between workers, or None."""
     first_difference: Any = next((rows for rows in zip(*settings, strict=False) if len(set(rows)) > 1), None)
     if first_difference is None:
@@ -111,7 +111,7 @@ def _find_mismatch(settings: list[Rows]) -> MismatchError | None:
         for k, (what, value) in enumerate(first_difference)
         if (what, value) != (subject, majority)
     }
-    return workers_disagree(subject, majority, others)
+    return worker_mismatch_error(subject, majority, others)
 
 
 def check_same(subject: str, values: Sequence[str]) -> None:

@@ -29,7 +29,7 @@ def _interrupt_transport(handle: Gossip) -> None:
         handle.transport.interrupt()
 
 
-def settle_rounds(gather: Callable[[Any], list[Any]]) -> None:
+def reconcile_rounds(gather: Callable[[Any], list[Any]]) -> None:
     """Leave the rounds in the same state on all workers, without waiting for any. Collective.
 
     Workers learn of a signal at different times. A round that one has started is started by all, or it would

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging import State
-from hf_decentral.averaging.base import Plan, no_complex
-from hf_decentral.codecs.base import FEW_BYTES
+from hf_decentral.averaging.base import Plan, complex_parameters_error
+from hf_decentral.codecs.base import SMALL_BUCKET_BYTES
 from hf_decentral.engine.bucket import Bucket, Buckets
 from hf_decentral.engine.parameters import to_local
-from hf_decentral.errors import wrong_checkpoint
+from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.topology.traffic import count_mean_sent
 
 logger = logging.getLogger(__name__)
@@ -58,33 +58,33 @@ class MethodStates:
             MismatchError: the loaded state belongs to other parameters or to another topology.
             SettingsError: the parameters are complex, and the method needs real ones.
         """
-        plans = [self._plan.of(bucket.rule) for bucket in buckets]
+        plans = [self._plan.for_rule(bucket.rule) for bucket in buckets]
         if any(plan.method.real and b.x.is_complex() for plan, b in zip(plans, buckets, strict=True)):
-            raise no_complex()
+            raise complex_parameters_error()
         if self.stateless:
             self.states = [State() for _ in buckets]
             return
         loaded = any(self.states)
         if loaded and len(self.states) != len(buckets):
-            raise wrong_checkpoint(f"{len(self.states)} buckets", f"{len(buckets)}")
+            raise checkpoint_mismatch_error(f"{len(self.states)} buckets", f"{len(buckets)}")
         if not loaded:
             self.states = [State() for _ in buckets]
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
             if plan.method.prepare is None:
                 continue
             state.local.workers = self._workers
-            bucket.fill()
+            bucket.copy_from_params()
             x, known = bucket.x, set(state)
             state.update(
                 {name: _move_to_bucket(x, item) for name, item in state.items() if isinstance(item, Tensor)}
             )
             plan.method.prepare(x, plan.topology.repeated() or (), bucket.layout, state)
             if loaded and known and set(state) != known:  # diverged workers cannot start new state
-                raise wrong_checkpoint("another topology", f"topology {plan.topology.name!r}")
+                raise checkpoint_mismatch_error("another topology", f"topology {plan.topology.name!r}")
         if not self._workers[0]:
             for rule in {bucket.rule for bucket in buckets}:
                 pairs = zip(buckets, self.states, strict=True)
-                _warn_if_larger(self._plan.of(rule), [pair for pair in pairs if pair[0].rule == rule])
+                _warn_if_larger(self._plan.for_rule(rule), [pair for pair in pairs if pair[0].rule == rule])
 
     def reset(self, buckets: Buckets) -> None:
         """Replace the state by a new one, after the workers' weights were made equal."""
@@ -108,7 +108,7 @@ def _warn_if_larger(plan: Plan, buckets: Sequence[tuple[Bucket, State]]) -> None
     """Warn if the messages of a round take more bytes than the parameters themselves would."""
     message, parameter_bytes = plan.method.message, sum(bucket.x[0].nbytes for bucket, _ in buckets)
     active = plan.topology.active()
-    if message is None or parameter_bytes < FEW_BYTES or not active:
+    if message is None or parameter_bytes < SMALL_BUCKET_BYTES or not active:
         return
     message_bytes = sum(message(bucket.x, state) for bucket, state in buckets)
     compressed = message_bytes * count_mean_sent(plan.topology, active, coded=True)
@@ -134,7 +134,7 @@ def _move_to_bucket(x: Tensor, item: Tensor) -> Tensor:
     """Return a state tensor on the device of its bucket, after checking its shape."""
     directions = item.dim() == 3 and len(item) == len(x)  # the method checks their other axes
     if not directions and item.shape != x.shape and item.shape != (len(x), x.shape[1] + 1):
-        raise wrong_checkpoint(f"a bucket of {list(item.shape)}", f"one of {list(x.shape)}")
+        raise checkpoint_mismatch_error(f"a bucket of {list(item.shape)}", f"one of {list(x.shape)}")
     return item.to(x.device)
 
 

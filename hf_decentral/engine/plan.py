@@ -103,13 +103,13 @@ def _check_delay(plan: Plan, delay: int) -> None:
             f"expected a whole number of steps, {least}{most}",
             f"give delay={least}, or use order='awc' for exchanges that overlap with compute",
         )
-    if plan.late_by and not plan.method.delays:
+    if plan.extra_delay and not plan.method.delays:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with delay={delay}",
             f"expected delay={least}: the method's state must be that of the latest step",
             "leave delay out, or use averaging 'plain'",
         )
-    for part in (topology, *topology.phases) if plan.late_by else ():
+    for part in (topology, *topology.phases) if plan.extra_delay else ():
         rounds = part.rounds(2 * (part.period or 64))
         begun = [step for step, round in enumerate(rounds) if not round.idle]
         closest = min((b - a for a, b in pairwise(begun)), default=delay)

@@ -34,7 +34,7 @@ from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps, r
 
 logger = logging.getLogger(__name__)
 # Shared by all chunks of one shape, so that it is compiled and checked once.
-_get_quantizer, _fused = cache(make_quantizer), cache(Quantizer.fuse)
+_get_quantizer, _compile_quantizer = cache(make_quantizer), cache(Quantizer.fuse)
 _MIN_NONZERO_SHARE = 0.99  # a gradient with fewer nonzero elements counts as masked
 
 
@@ -62,7 +62,7 @@ class Reduction:
         numbers: gradient elements of the whole model, which set the chunk size; None: those of ``shapes``.
 
     Attributes:
-        pieces: the chunks, each of which is sent as one message.
+        chunks: the chunks, each of which is sent as one message.
         sizes: the number of elements of each gradient.
         checksum: ``[1]``; not finite if any mean of this step was not. See :meth:`end_step`.
     """
@@ -79,12 +79,12 @@ class Reduction:
             )
         self._position, self._workers = position, position.hosts * position.workers_per_host
         size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
-        self.pieces = tiling.split_into_chunks(
+        self.chunks = tiling.split_into_chunks(
             shapes, size, self._workers, bits if position.hosts > 1 else None
         )
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
         self._quantizers = {
-            p: _get_quantizer(p.bits, p.rank, *p.shape[1:], device) for p in self.pieces if p.bits
+            p: _get_quantizer(p.bits, p.rank, *p.shape[1:], device) for p in self.chunks if p.bits
         }
         # [hosts, tiles, height, width]. The own shard and the last one swap places, so that all shards that
         # are sent away form one tensor.
@@ -94,7 +94,7 @@ class Reduction:
         }
         # The norm of each tile's last gradient, to recognize spikes below 4 bits.
         self._norms = {p: r.new_zeros(*r.shape[:2], 1, 1) for p, r in self._residuals.items() if p.rank}
-        self._unchecked = {part.name for p in self.pieces if p.rank for part in p.parts}
+        self._unchecked = {part.name for p in self.chunks if p.rank for part in p.parts}
 
     def warn_if_masked(self, name: str, parameter: Tensor, gradient: Tensor) -> None:
         """Warn once if a hook zeroes single gradients, as for pruning: below 4 bits no level is zero."""
@@ -111,14 +111,16 @@ class Reduction:
                 name,
             )
 
-    def fuse(self) -> bool:
+    def compile_quantizers(self) -> bool:
         """Compile the quantizers; return False if one stays eager, for lack of a compiler that works."""
         fused = True
         for chunk, quantizer in self._quantizers.items():
             hosts, shard = self._residuals[chunk].shape[:2]
             if isinstance(quantizer, Quantizer):
                 _announce_compiling()
-                fused &= _fused(quantizer, (chunk.shape[0], (hosts - 1) * shard, shard), self.checksum.device)
+                fused &= _compile_quantizer(
+                    quantizer, (chunk.shape[0], (hosts - 1) * shard, shard), self.checksum.device
+                )
         return fused
 
     def steps(self, chunk: Chunk, gradients: Mapping[str, Tensor]) -> Steps:
@@ -175,7 +177,7 @@ class Reduction:
                 kept.masked_fill_(overflow, 0.0)
         self.checksum.zero_()
 
-    def residuals(self) -> dict[str, Tensor]:
+    def copy_residuals(self) -> dict[str, Tensor]:
         """Return a flat copy of each gradient's residual; below 4 bits also of its tiles' norms."""
         flat = {name: self.checksum.new_zeros(size) for name, size in self.sizes.items()}
         for chunk, residual in self._residuals.items():
@@ -209,7 +211,7 @@ class Reduction:
             tiles[self._position.local] = 0.0
             chunk.scatter(tiles, flat)
         self._load_norms(residuals)
-        rest = {key: flat.get(key, x) for key, x in residuals.items() if norms_owner(key) not in flat}
+        rest = {key: flat.get(key, x) for key, x in residuals.items() if parse_norms_key(key) not in flat}
         return {name: residual for name, residual in rest.items() if name not in flat or residual.any()}
 
     def _load_norms(self, saved: Mapping[str, Tensor]) -> None:
@@ -243,7 +245,7 @@ def _split_norms_by_part(chunk: Chunk, norms: Tensor) -> dict[str, Tensor]:
     }
 
 
-def norms_owner(key: str) -> str | None:
+def parse_norms_key(key: str) -> str | None:
     """Return the parameter name in a state key of tile norms; None for any other key."""
     return key.rsplit(":", 2)[0] if key.endswith(":norms") else None
 
@@ -274,7 +276,7 @@ class SimulatedAllReduce:
     def reduce_(self, gradients: Mapping[str, Tensor]) -> None:
         """Replace each row of the contiguous gradients ``[W, *shape]`` by the mean."""
         rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
-        for chunk in self.workers[0].pieces:
+        for chunk in self.workers[0].chunks:
             run_in_memory([worker.steps(chunk, own) for worker, own in zip(self.workers, rows, strict=True)])
         for worker in self.workers:
             worker.end_step(worker.checksum)

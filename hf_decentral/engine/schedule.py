@@ -1,10 +1,10 @@
 """Skip gossip rounds while the workers' parameters are close to each other (consensus control).
 
 Computing the consensus distance costs as many bytes as an exchange; a sketch of it costs two kilobytes. With
-random signs ``a`` and a worker's parameters split into rows of :data:`WIDTH`, ``s_i = sum_r a_r x_i[r]`` is
-linear in ``x_i``, and the expectation of ``mean_i ||s_i - mean s||^2`` is the squared consensus distance (a
-random projection; its relative standard error is at most ``sqrt(2 / WIDTH)`` if the differences are spread
-evenly). Averaging ``s_i`` and ``||s_i||^2`` over the workers overlaps with compute, so each decision uses the
+random signs ``a`` and a worker's parameters split into rows of ``SKETCH_WIDTH``, ``s_i = sum_r a_r x_i[r]``
+is linear in ``x_i``, and the expectation of ``mean_i ||s_i - mean s||^2`` is the squared consensus distance (a
+random projection; its relative standard error is at most ``sqrt(2 / SKETCH_WIDTH)`` for evenly spread
+differences). Averaging ``s_i`` and ``||s_i||^2`` over the workers overlaps with compute, so each decision uses the
 parameters of one step ago, and is the same on every worker.
 """
 
@@ -19,9 +19,9 @@ from torch import Tensor
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.transport import Pending, Send, Transport
-from hf_decentral.transport.combine import HALF
+from hf_decentral.transport.combine import HALF_DTYPES
 
-WIDTH = 256
+SKETCH_WIDTH = 256
 
 
 class Schedule:
@@ -76,11 +76,11 @@ class Schedule:
             return
         self.read_estimate()
         if self._sketch is None or self._sketch.device != flats[0].device:
-            self._sketch = flats[0].new_empty((len(flats[0]), WIDTH + 1), dtype=torch.float64)
+            self._sketch = flats[0].new_empty((len(flats[0]), SKETCH_WIDTH + 1), dtype=torch.float64)
         sketch = self._sketch.zero_()
         for number, (x, count) in enumerate(zip(flats, copies or [1] * len(flats), strict=True)):
-            self._sketcher.add(x, number, sketch[:, :WIDTH], count**-0.5)
-        sketch[:, WIDTH] = sketch[:, :WIDTH].square().sum(1)
+            self._sketcher.add(x, number, sketch[:, :SKETCH_WIDTH], count**-0.5)
+        sketch[:, SKETCH_WIDTH] = sketch[:, :SKETCH_WIDTH].square().sum(1)
         self._pending = self._transport.start(Send(self._mean, sketch), step, len(flats))
 
     def wait(self) -> None:
@@ -109,7 +109,7 @@ class Schedule:
             mean = self._pending.result()[0]
             self._pending = None
             # Rounding may make the difference slightly negative.
-            squared = float((mean[WIDTH] - mean[:WIDTH].square().sum()).clamp(min=0))
+            squared = float((mean[SKETCH_WIDTH] - mean[:SKETCH_WIDTH].square().sum()).clamp(min=0))
             self.distance = sum(self._transport.gather_shards(squared)) ** 0.5
 
 
@@ -120,16 +120,16 @@ class Sketcher:
         self._signs: dict[int, Tensor] = {}
 
     def add(self, x: Tensor, number: int, sketch: Tensor, factor: float) -> None:
-        """Add the projection of ``x [W, P]``, times a factor, to ``sketch [W, WIDTH]``."""
+        """Add the projection of ``x [W, P]``, times a factor, to ``sketch [W, SKETCH_WIDTH]``."""
         x = _to_real(x)
-        rows, whole = x.shape[1] // WIDTH, x.shape[1] // WIDTH * WIDTH
+        rows, whole = x.shape[1] // SKETCH_WIDTH, x.shape[1] // SKETCH_WIDTH * SKETCH_WIDTH
         signs = self._signs.get(number)
         if signs is None or len(signs) != rows + 1 or signs.device != x.device or signs.dtype != x.dtype:
             drawn = torch.randint(0, 2, (rows + 1,), generator=torch.Generator().manual_seed(number))
             signs = self._signs[number] = (2 * drawn - 1).to(x)
         for own, out in zip(x, sketch, strict=True):
             if rows:
-                out += factor * (signs[:rows] @ own[:whole].view(rows, WIDTH)).to(out.device)
+                out += factor * (signs[:rows] @ own[:whole].view(rows, SKETCH_WIDTH)).to(out.device)
             out[: len(own) - whole] += factor * (signs[rows] * own[whole:]).to(out.device)
 
 
@@ -137,4 +137,4 @@ def _to_real(x: Tensor) -> Tensor:
     """Return a bucket as real values: complex ones as pairs, half precision as float32."""
     if x.is_complex():
         return torch.view_as_real(x).flatten(1)
-    return x.float() if x.dtype in HALF else x
+    return x.float() if x.dtype in HALF_DTYPES else x

@@ -155,7 +155,7 @@ class GossipStep:
         if self._is_alone:
             self.step += 1
         elif self.plan.order is Order.ATC:
-            if self.plan.late_by:  # apply a delayed round first, since the next may begin in this step
+            if self.plan.extra_delay:  # apply a delayed round first, since the next may begin in this step
                 self._phase = Phase.IN_FLIGHT
                 self.combine()
             self.begin(self.step)
@@ -194,7 +194,11 @@ class GossipStep:
                 for index, bucket in enumerate(buckets):
                     states[index].local.rate = self._rates.get_rate(bucket, index, self.step)
             reshard(self._fsdp_modules)
-            due = [b for b in buckets if b.begun is not None and self.step >= b.begun + plan.late_by]
+            due = [
+                b
+                for b in buckets
+                if b.in_flight_step is not None and self.step >= b.in_flight_step + plan.extra_delay
+            ]
             self._prepare_wait(due)
             with self._handle_peer_lost():
                 for bucket, state in zip(buckets, states, strict=True):
@@ -221,11 +225,11 @@ class GossipStep:
         if self._schedule is not None:
             return self._schedule(step)
         period = self._periods.get(rule)
-        return period[step % len(period)] if period else self.plan.of(rule).topology(step)
+        return period[step % len(period)] if period else self.plan.for_rule(rule).topology(step)
 
     def _send_bucket(self, bucket: Bucket, index: int, step: int) -> None:
         """Start a bucket's exchange, unless a delayed one is still in flight."""
-        plan, round = self.plan.of(bucket.rule), self._get_round(bucket.rule, step)
+        plan, round = self.plan.for_rule(bucket.rule), self._get_round(bucket.rule, step)
         if bucket.transfer is not None:
             if not round.idle:  # make_plan cannot foresee this for a topology without a period
                 raise make_overlap_error(plan.topology.name, plan.delay or 0)
@@ -237,10 +241,10 @@ class GossipStep:
             bucket.x.copy_(saved["sent"])
         elif round.idle and plan.method.delays:  # such a method does nothing in an idle round
             if self._schedule is not None:
-                bucket.fill()  # the schedule estimates the distance from the copy
+                bucket.copy_from_params()  # the schedule estimates the distance from the copy
             return
         else:
-            bucket.fill()
+            bucket.copy_from_params()
         state = self._states.states[index]
         if plan.method.informed:
             state.local.loss, state.local.rate = self.loss, self._rates.get_rate(bucket, index, step)

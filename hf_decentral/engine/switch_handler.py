@@ -61,9 +61,9 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
         average_at_step(self._switch_step, optimizer, model)
 
     @_disable_dynamo
-    def _count(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if gossip(optimizer).step > self._switch_step:
-            super()._count(optimizer, args, kwargs)
+            super()._count_gradient_bytes(optimizer, args, kwargs)
 
     def reset(self) -> None:
         """Let the next models begin with gossip."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hf_decentral.errors import LaunchError, SettingsError, not_writable
+from hf_decentral.errors import LaunchError, SettingsError, not_writable_error
 from hf_decentral.files import write_text
 
 _PACKAGE = Path(__file__).resolve().parents[1]
@@ -43,7 +43,7 @@ def _copy_file(source: Path, target: Path, force: bool) -> str:
     try:
         existing = target.read_bytes() if target.exists() else None
     except OSError as error:
-        raise not_writable(target, str(error)) from error
+        raise not_writable_error(target, str(error)) from error
     if existing == content:
         return "unchanged"
     if existing is not None and not force:

@@ -48,7 +48,7 @@ VARIANTS = {
 }
 
 
-def variant(name: str) -> Variant:
+def get_variant(name: str) -> Variant:
     """Return the variant of this name, from the table or parsed as ``TOPOLOGY[+AVERAGING]``."""
     topology, _, averaging = name.partition("+")
     label = f"All-Reduce, {averaging}" if topology == "allreduce" else f"{{optim}} on {name}"
@@ -120,7 +120,7 @@ TASKS = {
 }
 
 
-def find(folder: str, name: str) -> Path:
+def find_bundled_file(folder: str, name: str) -> Path:
     """Return the path of a bundled script, recipe or launch file, in the wheel or in the repository.
 
     Raises:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from hf_decentral.experiments.results import Finished, Method, as_methods
+from hf_decentral.experiments.results import FinishedRun, Method, as_methods
 from hf_decentral.timing.units import MODELS
 
 TIME_TO_LOSS = "seconds_to_baseline_loss"
@@ -45,14 +45,14 @@ def time_to_loss(times: Sequence[float], losses: Sequence[float], loss: float) -
     return None
 
 
-def get_target_loss(baseline: Finished) -> float | None:
+def get_target_loss(baseline: FinishedRun) -> float | None:
     """Return the last validation loss of a run's training; None if it diverged or was not validated."""
     losses = [line["val_loss"] for line in baseline.metrics if "val_loss" in line]
     loss: float | None = losses[-1] if losses else baseline.get("val_loss")
     return loss
 
 
-def compare(runs: Sequence[Finished | Method]) -> None:
+def compare(runs: Sequence[FinishedRun | Method]) -> None:
     """Add ``seconds_to_baseline_loss`` to each summary. The baseline comes first; seeds are paired."""
     methods = as_methods(runs)
     for method in methods:
@@ -78,7 +78,7 @@ def _compute_gaps_by_seed(method: Method, baseline: Method) -> list[float]:
     return [loss / target - 1 for loss, target in pairs if target]
 
 
-def verdict(runs: Sequence[Finished | Method]) -> list[str]:
+def describe_outcomes(runs: Sequence[FinishedRun | Method]) -> list[str]:
     """Return one sentence per method that compares its loss and time with the baseline's, best first.
 
     Only final losses are compared: a long schedule passes a short one's final loss early, which would flatter
@@ -155,7 +155,7 @@ def describe_similar_cluster(baseline: Method, bits_per_second: float) -> str | 
     )
 
 
-def list_mismatches(baseline: Finished, run: Finished) -> list[str]:
+def list_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
     """Return a warning for each of task, model, tokenizer and data in which two runs differ."""
     start = f"{run.label} and {baseline.label} differ in"
     if run.task != baseline.task:
@@ -173,7 +173,7 @@ def list_mismatches(baseline: Finished, run: Finished) -> list[str]:
     return warnings
 
 
-def add_transfer_time(run: Finished, bits_per_second: float) -> None:
+def add_transfer_time(run: FinishedRun, bits_per_second: float) -> None:
     """Estimate a loopback run's times on a slow link, by adding the transfer time of its bytes."""
 
     def transfer_seconds(line: dict[str, Any]) -> float:

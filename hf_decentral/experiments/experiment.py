@@ -83,7 +83,7 @@ class Experiment:
                     "the comparison sets this flag for each run",
                     f"use {instead}, before the `--`",
                 )
-        trains = [catalog.variant(name).trains for name in self.variants]
+        trains = [catalog.get_variant(name).trains for name in self.variants]
         if not trains[0] or (self.task != "translation" and not all(trains)):
             expected = "'untouched' only for translation, and after the baseline"
             raise out_of_range("--variants", ",".join(self.variants), expected, "move it or leave it out")
@@ -125,7 +125,7 @@ class Experiment:
     @property
     def recipe_file(self) -> Path:
         """The recipe file that all runs use."""
-        return self.recipe or catalog.find("scripts", f"recipes/{self.defaults.recipe}")
+        return self.recipe or catalog.find_bundled_file("scripts", f"recipes/{self.defaults.recipe}")
 
     @cached_property
     def recipe_values(self) -> dict[str, Any]:
@@ -147,14 +147,14 @@ class Experiment:
         for number, seed in enumerate(self.seeds):
             for name in self.variants:
                 folder = re.sub(r"[^\w.]", "_", name) + (f"-seed{seed}" if number else "")
-                if number == 0 or catalog.variant(name).trains:
+                if number == 0 or catalog.get_variant(name).trains:
                     flags = {**self._merge_flags(name), **limit, "seed": seed}
                     jobs.append(Job(name, self.output_dir / folder, flags))
         return jobs
 
     def _merge_flags(self, name: str) -> dict[str, Any]:
         """Return a variant's script flags: the size's defaults, then the user's and the variant's."""
-        variant = catalog.variant(name)
+        variant = catalog.get_variant(name)
         flags = {**self.flags, **variant.flags, **self.variant_flags.get(name, {})}
         if self.recipe is None:
             accumulates = variant.topology != "allreduce" and "accum" in flags.get("optim", "accumadam")
@@ -163,20 +163,20 @@ class Experiment:
 
     def script_command(self, job: Job) -> list[str]:
         """Return the script and its arguments, to be appended to a launcher's command."""
-        command = [str(catalog.find("scripts", catalog.TASKS[self.task].script))]
+        command = [str(catalog.find_bundled_file("scripts", catalog.TASKS[self.task].script))]
         for name, value in {"recipe": self.recipe_file, **job.flags, "output_dir": job.folder}.items():
             command += [f"--{name}", *value] if isinstance(value, tuple) else [f"--{name}={value}"]
         return command
 
 
-def steps_flags(task: str, steps: int | None) -> dict[str, Any]:
+def build_steps_flags(task: str, steps: int | None) -> dict[str, Any]:
     """Return the script's flags for a run of this length, validated often enough to draw a curve."""
     if steps is None:
         return {}
     return {"max_steps": steps, catalog.TASKS[task].eval_flag: max(1, steps // EVALUATIONS)}
 
 
-def data_flags(task: str, data: str | None) -> dict[str, Any]:
+def build_data_flags(task: str, data: str | None) -> dict[str, Any]:
     """Return the script's flags for a file, a folder, or a dataset of the hub as ``NAME[:CONFIG]``."""
     if data is None:
         return {}

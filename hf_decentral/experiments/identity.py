@@ -19,24 +19,24 @@ def digest(content: Any) -> str:
     return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:12]
 
 
-def of_model(model: Any) -> str:
+def describe_model(model: Any) -> str:
     """Describe a model of transformers by its checkpoint, or its architecture if it has none, and size."""
     return f"{model.name_or_path or model.config.model_type}, {model.num_parameters():,} parameters"
 
 
-def of_tokenizer(tokenizer: Any) -> str:
+def describe_tokenizer(tokenizer: Any) -> str:
     """Describe a tokenizer by its vocabulary."""
     return f"{len(tokenizer):,} tokens ({digest(tokenizer.get_vocab())})"
 
 
-def of_pairs(splits: Mapping[str, Any]) -> str:
+def describe_pairs(splits: Mapping[str, Any]) -> str:
     """Describe the splits of `load_pairs` by their sizes and a sample of their sentences."""
     sizes = ", ".join(f"{len(split):,} {name}" for name, split in splits.items())
     sample = {name: split[:: len(split) // _SAMPLE + 1] for name, split in splits.items()}
     return f"{sizes} pairs ({digest(sample)})"
 
 
-def of_text(data: Any) -> str:
+def describe_text(data: Any) -> str:
     """Describe the result of `load_text` by a sample of its tokens; a stream by its first documents."""
     if data.packed is None:
         return f"stream ({digest(list(islice(data.corpus.train(data.fraction, 0), 16)))})"

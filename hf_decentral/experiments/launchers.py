@@ -14,7 +14,7 @@ from pathlib import Path
 from hf_decentral.bench import launch
 from hf_decentral.bench.namespaces import Namespaces, UserNamespaces
 from hf_decentral.errors import LaunchError
-from hf_decentral.experiments.catalog import find
+from hf_decentral.experiments.catalog import find_bundled_file
 
 _FIRST_PORT = 29500
 _LOG_LINES = 12
@@ -41,11 +41,16 @@ run() {
 def _build_accelerate_command(config: str, workers: int) -> list[str]:
     return [
         *(sys.executable, "-m", "accelerate.commands.launch"),
-        *("--config_file", str(find("accelerate_configs", config)), "--num_processes", str(workers)),
+        *(
+            "--config_file",
+            str(find_bundled_file("accelerate_configs", config)),
+            "--num_processes",
+            str(workers),
+        ),
     ]
 
 
-def cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts: int) -> str:
+def build_cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts: int) -> str:
     """Return a shell script that each host runs to take part in all of these runs.
 
     It passes a signal on to the launcher, waits until that has ended, and starts no further run.
@@ -129,7 +134,7 @@ class LocalLauncher:
         log.touch()
         start = log.stat().st_size
         try:
-            launch.run(
+            launch.run_workers(
                 self.emulated, 1, ["sh", "-c", 'exec "$@" >>"$0" 2>&1', str(log), *self.command(script)]
             )
         except LaunchError as error:
@@ -152,7 +157,7 @@ def _run_logged(command: Sequence[str], log: Path) -> None:
         try:
             code = process.wait()
         finally:
-            launch.end([process])
+            launch.terminate_workers([process])
     if code:
         raise _make_launch_error(f"exit code {code}", log, start)
 

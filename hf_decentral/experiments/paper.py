@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from hf_decentral.experiments.results import Finished, Method
+from hf_decentral.experiments.results import FinishedRun, Method
 
 SOURCE = "From Promise to Practice, arXiv 2410.11998"
 _TRANSLATION_EPOCHS = 20
@@ -101,7 +101,7 @@ def match_figures(methods: Sequence[Method]) -> list[tuple[Method, Figure]]:
     ]
 
 
-def _has_paper_size(run: Finished) -> bool:
+def _has_paper_size(run: FinishedRun) -> bool:
     settings = PUBLISHED[run.task].settings
     return all(run.get(key) == settings.get(key) for key in _SIZE_SETTINGS)
 
@@ -111,7 +111,7 @@ def _get_optimizer_family(optim: str) -> str:
     return optim.partition("_")[0].removesuffix("w")
 
 
-def list_differences(run: Finished) -> list[str]:
+def list_differences(run: FinishedRun) -> list[str]:
     """List the ways in which a run's setup differs from the paper's."""
     published = PUBLISHED[run.task]
     data = run.get("dataset") or run.get("dataset_name") or run.get("train_file") or "the bundled sample"

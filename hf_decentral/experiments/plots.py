@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral import pictures
-from hf_decentral.experiments.compare import format_duration, get_target_loss, verdict
-from hf_decentral.experiments.results import Finished, Method, as_methods
+from hf_decentral.experiments.compare import describe_outcomes, format_duration, get_target_loss
+from hf_decentral.experiments.results import FinishedRun, Method, as_methods
 from hf_decentral.experiments.tables import ROWS, format_cell
 
 Style = dict[str, str]
 
 
-def plot(runs: Sequence[Finished | Method], path: Path, about: str = "", computed: bool = False) -> None:
+def plot(runs: Sequence[FinishedRun | Method], path: Path, about: str = "", computed: bool = False) -> None:
     """Draw compared runs, one curve per seed, with the result as the title.
 
     Args:
@@ -47,7 +47,9 @@ def plot(runs: Sequence[Finished | Method], path: Path, about: str = "", compute
         by_seconds.set(title="loss over time")
         axes["tokens"].set(xlabel="tokens", title="loss per token")
         axes["tokens"].ticklabel_format(axis="x", style="sci", scilimits=(0, 5))
-    figure.suptitle(textwrap.fill("".join(verdict(methods)[:1]), 110), fontweight="bold", parse_math=False)
+    figure.suptitle(
+        textwrap.fill("".join(describe_outcomes(methods)[:1]), 110), fontweight="bold", parse_math=False
+    )
     figure.supxlabel(about, fontsize=10, color="0.3", parse_math=False)
     pictures.save(figure, path)
 
@@ -55,7 +57,7 @@ def plot(runs: Sequence[Finished | Method], path: Path, about: str = "", compute
 def _choose_styles(methods: Sequence[Method]) -> list[Style]:
     """Return each method's colour, by topology and averaging, and a line style for equal colours."""
     names = [method.runs[0].communication if method.runs[0].trained else "untouched" for method in methods]
-    colours = pictures.colours(names)
+    colours = pictures.assign_colours(names)
     return [
         {"color": colours[name], "linestyle": ("-", "--", ":", "-.")[names[:number].count(name) % 4]}
         for number, name in enumerate(names)

@@ -16,9 +16,9 @@ from hf_decentral.experiments import paper, plots, tables
 from hf_decentral.experiments.compare import (
     add_transfer_time,
     compare,
+    describe_outcomes,
     describe_similar_cluster,
     list_mismatches,
-    verdict,
 )
 from hf_decentral.experiments.results import Method, read_run
 from hf_decentral.experiments.significance import RESAMPLES, add_p_values
@@ -61,7 +61,7 @@ class Comparison:
         """Print tables, conclusions and warnings."""
         computed = self.computed_link is not None
         console.print(tables.table(self.methods, computed))
-        lines = verdict(self.methods)
+        lines = describe_outcomes(self.methods)
         if self.similar_cluster:
             lines.append(self.similar_cluster)
         if any(method.values("bleu_p_value") for method in self.methods):
@@ -93,7 +93,7 @@ class Comparison:
         content: dict[str, Any] = {
             "about": self.about,
             "times": "computed" if self.computed_link else "measured",
-            "verdict": verdict(self.methods),
+            "verdict": describe_outcomes(self.methods),
             "similar_cluster": self.similar_cluster,
             "warnings": [*self.mismatches, *self.notes],
             "methods": [_collect_statistics(method) for method in self.methods],

@@ -14,7 +14,7 @@ from hf_decentral.config.flag_values import check_averaging, check_minimums, che
 from hf_decentral.config.options import option
 from hf_decentral.errors import out_of_range
 from hf_decentral.experiments import catalog
-from hf_decentral.experiments.experiment import Experiment, data_flags, parse_flags, steps_flags
+from hf_decentral.experiments.experiment import Experiment, build_data_flags, build_steps_flags, parse_flags
 
 VARIANTS_HELP = (
     "Comma-separated variants, the baseline first: TOPOLOGY or TOPOLOGY+AVERAGING, such as aer+int8, or "
@@ -52,7 +52,7 @@ class ReproduceSettings:
     overwrite: bool = option("Replace runs that were made with other settings, and their checkpoints.", False)
     dry_run: bool = option("Print the commands, and neither train nor write.", False)
 
-    def experiment(self) -> Experiment:
+    def build_experiment(self) -> Experiment:
         """Check the flags and return the experiment, with the size's defaults for flags not given."""
         check_name("task", self.task, catalog.TASKS)
         check_name("size", self.size, catalog.TASKS[self.task].sizes)
@@ -79,7 +79,7 @@ class ReproduceSettings:
         )
 
     def _collect_shared_flags(self) -> dict[str, Any]:
-        flags = steps_flags(self.task, self.steps) | data_flags(self.task, self.data)
+        flags = build_steps_flags(self.task, self.steps) | build_data_flags(self.task, self.data)
         if self.model is not None:
             if self.task != "translation":
                 advice = "set the shape of GPT-2 instead: -- --n_layer 6 --n_embd 384"
@@ -99,7 +99,7 @@ class ReproduceSettings:
 
 def _check_variant(name: str, workers: int) -> None:
     """Reject an invalid variant now, rather than after the baseline has trained."""
-    variant = catalog.variant(name)
+    variant = catalog.get_variant(name)
     if variant.topology.isidentifier():
         check_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
     if variant.topology == "allreduce":

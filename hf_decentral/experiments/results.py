@@ -13,7 +13,7 @@ from hf_decentral.errors import DataError
 from hf_decentral.files import to_jsonable
 
 
-class Finished(NamedTuple):
+class FinishedRun(NamedTuple):
     """A finished run: ``summary.json`` and the lines of ``metrics.jsonl``."""
 
     label: str
@@ -53,7 +53,7 @@ class Finished(NamedTuple):
 class Method:
     """The runs of one method, one per seed."""
 
-    runs: list[Finished]
+    runs: list[FinishedRun]
 
     @property
     def label(self) -> str:
@@ -75,12 +75,12 @@ class Method:
         return statistics.stdev(values) if len(values) == len(self.runs) > 1 else None
 
 
-def as_methods(runs: Iterable[Finished | Method]) -> list[Method]:
+def as_methods(runs: Iterable[FinishedRun | Method]) -> list[Method]:
     """Return a list of methods, wrapping each single run as a method with one seed."""
     return [run if isinstance(run, Method) else Method([run]) for run in runs]
 
 
-def read_run(folder: Path, label: str | None = None) -> Finished:
+def read_run(folder: Path, label: str | None = None) -> FinishedRun:
     """Read the folder of a finished run; the label defaults to the folder's name.
 
     Raises:
@@ -88,7 +88,7 @@ def read_run(folder: Path, label: str | None = None) -> Finished:
     """
     try:
         summary = dict(json.loads((folder / "summary.json").read_text(encoding="utf-8")))
-        run = Finished(label or folder.name, to_jsonable(summary), [])
+        run = FinishedRun(label or folder.name, to_jsonable(summary), [])
         log = folder / "metrics.jsonl"
         if log.exists() or run.task != "translation":  # translation runs of earlier releases have none
             lines = log.read_text(encoding="utf-8").splitlines()
@@ -111,6 +111,6 @@ def read_last_metrics(folder: Path) -> dict[str, Any]:
         return {}  # not started, or a half-written line
 
 
-def steps_done(folder: Path) -> int:
+def read_last_step(folder: Path) -> int:
     """Return the last step that a possibly unfinished run has logged."""
     return int(read_last_metrics(folder).get("step", 0))

@@ -13,7 +13,7 @@ from typing import Any
 from hf_decentral.checkpoint.directory import (
     CheckpointDir,
 )
-from hf_decentral.errors import CheckpointError, DataError, not_writable
+from hf_decentral.errors import CheckpointError, DataError, not_writable_error
 from hf_decentral.experiments.catalog import TASKS
 from hf_decentral.experiments.experiment import DATA_FLAGS, Experiment, Job
 from hf_decentral.experiments.results import read_run
@@ -101,7 +101,7 @@ class RunState:
                 for name in _RESULTS:
                     (folder / name).unlink(missing_ok=True)
         except OSError as error:
-            raise not_writable(folder, str(error)) from error
+            raise not_writable_error(folder, str(error)) from error
         if not self.list_changed_settings():  # never adopt the checkpoints of another run
             write_json(folder / RECORD, self.settings)
 

@@ -27,7 +27,7 @@ _HYPERPARAMETERS = ("initial_lr", "betas", "momentum", "weight_decay", "accum", 
 _NO_WARNING = {*_HYPERPARAMETERS, "lr", "beta1", "beta2", "resume", "auto_resume", "output_dir", "report_to"}
 
 
-def hyperparameters(optimizer: Optimizer) -> dict[str, Any]:
+def get_hyperparameters(optimizer: Optimizer) -> dict[str, Any]:
     """Return the hyperparameters that an optimizer actually uses, which may differ from the flags."""
     group = optimizer.param_groups[0]
     return {name: group[name] for name in _HYPERPARAMETERS if name in group}
@@ -153,7 +153,7 @@ class RunFolder:
         Raises:
             CheckpointError: on every worker, if one cannot read its part; nothing is changed.
         """
-        asked = hyperparameters(optimizer)
+        asked = get_hyperparameters(optimizer)
         last = self._directory.find_latest_on_all_ranks(self.plugin.handler.gather)
         if last is None:
             raise CheckpointError(
@@ -163,7 +163,7 @@ class RunFolder:
             )
         self.accelerator.load_state(str(last))
         self.accelerator.step = 0  # older checkpoints count all micro-batches, which misaligns a new window
-        for name, saved in hyperparameters(optimizer).items():
+        for name, saved in get_hyperparameters(optimizer).items():
             if asked.get(name, saved) != saved and self.accelerator.is_main_process:
                 logger.warning(
                     "%s=%s was requested, but the run resumes with the saved %s", name, asked[name], saved
@@ -190,7 +190,7 @@ def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:
     return any(plugin.handler.gather(latest is not None))
 
 
-def slot_folder(output: str, slot: int | None) -> str:
+def get_slot_folder(output: str, slot: int | None) -> str:
     """Return a lighthouse host's output folder; raise if ``output`` holds an ordinary run's checkpoints."""
     directory = CheckpointDir(output, RUN_FOLDER_PREFIX)
     if directory.find_latest():

@@ -15,14 +15,14 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from hf_decentral import files
-from hf_decentral.bench.launch import ended_in_order
+from hf_decentral.bench.launch import exit_on_signals
 from hf_decentral.errors import LaunchError
 from hf_decentral.experiments import catalog, launchers, report
 from hf_decentral.experiments.experiment import Experiment
 from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.results import read_last_metrics, read_run
 from hf_decentral.experiments.resume import LOG, RunState
-from hf_decentral.text.metrics import wordnet_warning
+from hf_decentral.text.metrics import get_wordnet_warning
 
 COMMANDS = "commands.sh"
 POLL_SECONDS = 0.5
@@ -56,7 +56,7 @@ class Runner:
             self._run_on_cluster()
             return
         link = self.experiment.link
-        with ended_in_order(), ExitStack() as stack:
+        with exit_on_signals(), ExitStack() as stack:
             launcher = self._create_launcher(stack)
             computed = self._needs_computed_times(launcher)
             about = self._describe_setup(launcher.platform) + (
@@ -95,12 +95,15 @@ class Runner:
             advice[f"recipes/{experiment.defaults.recipe}"] = "pass it to `reproduce` as --recipe"
         for name, instead in advice.items():
             copy = Path("scripts", name)
-            if copy.is_file() and copy.read_bytes() != catalog.find("scripts", name).read_bytes():
+            if (
+                copy.is_file()
+                and copy.read_bytes() != catalog.find_bundled_file("scripts", name).read_bytes()
+            ):
                 self._print(f"# Your {copy} differs from the installed one and is not used; {instead}.")
 
     def _warn_of_wordnet(self, pending: Sequence[RunState]) -> None:
         if pending and self.experiment.task == "translation":
-            warning = wordnet_warning(pending[0].settings.get("wordnet"))
+            warning = get_wordnet_warning(pending[0].settings.get("wordnet"))
             if warning:
                 self._print(f"# {warning}")
 
@@ -174,7 +177,7 @@ class Runner:
 
     def _build_cluster_script(self, pending: Sequence[RunState]) -> str:
         commands = [self._build_script_command(state) for state in pending]
-        return launchers.cluster_script(commands, self.experiment.workers, self.experiment.hosts)
+        return launchers.build_cluster_script(commands, self.experiment.workers, self.experiment.hosts)
 
     def _run_on_cluster(self) -> None:
         pending = self._list_pending(self._cluster_platform)
@@ -197,7 +200,7 @@ class Runner:
             folders = [job.folder for job in jobs if job.variant == name]
             optim = read_run(folders[0]).get("optim")
             groups.append(
-                (catalog.variant(name).label.replace("{optim}", _OPTIMIZERS.get(optim, optim)), folders)
+                (catalog.get_variant(name).label.replace("{optim}", _OPTIMIZERS.get(optim, optim)), folders)
             )
         report.write_index(
             output, groups, about=about, link=link, computed=computed, with_paper=self.with_paper
@@ -225,15 +228,17 @@ def _show_progress(console: Console, state: RunState) -> Iterator[None]:
     """Show a progress bar that follows the run's metrics.jsonl."""
     folder, steps = state.job.folder, state.settings.get("max_steps", "")
     name = TextColumn("{task.description:<22}", markup=False)
-    count = MofNCompleteColumn() if catalog.variant(state.job.variant).trains else TextColumn("evaluating")
+    count = (
+        MofNCompleteColumn() if catalog.get_variant(state.job.variant).trains else TextColumn("evaluating")
+    )
     with Progress(name, BarColumn(), count, TimeElapsedColumn(), console=console) as progress:
         task = progress.add_task(folder.name, total=int(steps) if steps.isdigit() else None)
-        with following(folder, partial(progress.update, task)):
+        with follow_progress(folder, partial(progress.update, task)):
             yield
 
 
 @contextmanager
-def following(folder: Path, update: Callable[..., None]) -> Iterator[None]:
+def follow_progress(folder: Path, update: Callable[..., None]) -> Iterator[None]:
     """Call ``update(completed=steps)`` regularly while a run logs to this folder, and once afterwards.
 
     A run with a time limit also passes ``total``, its current estimate.

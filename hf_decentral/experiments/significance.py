@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hf_decentral.errors import DataError, DecentralizedError
-from hf_decentral.experiments.results import Finished
+from hf_decentral.experiments.results import FinishedRun
 from hf_decentral.text.metrics import bleu, find_wordnet, meteor
 
 RESAMPLES = 1000
@@ -44,7 +44,7 @@ def mean_p_value(baseline: Sequence[float], system: Sequence[float]) -> float:
     return float((extreme + 1) / (RESAMPLES + 1))
 
 
-def add_p_values(run: Finished, folder: Path, baseline_folder: Path) -> list[str]:
+def add_p_values(run: FinishedRun, folder: Path, baseline_folder: Path) -> list[str]:
     """Add ``bleu_p_value`` and ``meteor_p_value`` to a run's summary; return notes on skipped tests."""
     try:
         references = _read_sentences(folder / "references.txt")

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from hf_decentral.experiments import paper
 from hf_decentral.experiments.compare import TIME_TO_LOSS, compute_loss_gap, ties_with_baseline
-from hf_decentral.experiments.results import Finished, Method, as_methods
+from hf_decentral.experiments.results import FinishedRun, Method, as_methods
 
 _MISSING = "–"
 
@@ -82,7 +82,7 @@ def _build_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Tabl
     return result
 
 
-def table(runs: Sequence[Finished | Method], computed: bool = False) -> Table:
+def table(runs: Sequence[FinishedRun | Method], computed: bool = False) -> Table:
     """Return a table with one column per method; ``computed`` marks its times as not measured."""
     methods = as_methods(runs)
     rows = []

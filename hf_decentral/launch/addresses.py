@@ -16,10 +16,10 @@ from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.network import (
     INTERFACE_VARIABLES,
     find_interface,
+    get_source_address,
     join_address,
     make_interface_variables,
     read_nccl_conf_interface,
-    source_address,
     split_address,
 )
 
@@ -102,7 +102,7 @@ def list_reachable_addresses() -> list[str]:
         return [named]
     default = ""
     with suppress(OSError):
-        default = source_address(_OUTSIDE_ADDRESS)
+        default = get_source_address(_OUTSIDE_ADDRESS)
     up = [name for name, stats in psutil.net_if_stats().items() if stats.isup and name != "lo"]
     first = {name: addresses[0] for name in up if (addresses := _list_interface_addresses(name))}
     found = [a for name, a in first.items() if a == default or not name.startswith(_LOCAL_INTERFACES)]

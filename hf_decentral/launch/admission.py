@@ -13,7 +13,7 @@ from hf_decentral.launch.addresses import REFUSED, choose_training_address, find
 from hf_decentral.launch.messages import Check, Full, Join, Lost, Machine, Message, Offer
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, Session
-from hf_decentral.network import find_interface, is_loopback, source_address
+from hf_decentral.network import find_interface, get_source_address, is_loopback
 
 _REPLACE_SECONDS = 4.0  # after this silence, a joining machine may take the slot
 _SUSPECT_SECONDS = 2.0
@@ -152,6 +152,6 @@ def _choose_own_address(joins: list[Join]) -> str:
     for join in joins:
         with suppress(OSError, ValueError):  # through a forwarded port, they have dialed another machine's
             own = find_interface(join.dialed) is not None
-            addresses.append(join.dialed if own else source_address(join.machine.address))
+            addresses.append(join.dialed if own else get_source_address(join.machine.address))
     reachable = [address for address in addresses if not is_loopback(address)]
     return choose_training_address(Counter(reachable or ["127.0.0.1"]).most_common(1)[0][0])

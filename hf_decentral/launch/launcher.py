@@ -28,7 +28,7 @@ from hf_decentral.launch.ssh import RemoteLaunchers, make_ssh_command
 from hf_decentral.launch.store import host_store, import_torch
 from hf_decentral.launch.supervisor import Supervisor, wait_for
 from hf_decentral.launch.workers import Workers
-from hf_decentral.network import source_address
+from hf_decentral.network import get_source_address
 
 _SILENCE_SECONDS, _LEAST_SILENCE_SECONDS = 60.0, 3.0
 _SHUTDOWN_SECONDS = 3.0
@@ -120,7 +120,9 @@ class _Launcher:
     def join(self, endpoints: list[addresses.Endpoint], *, again: bool) -> int:
         """Join the first machine's run, train, and return the exit status."""
         endpoint = rendezvous.wait_for_first_machine(endpoints, self._options, self._signals, again=again)
-        self._me = replace(self._me, address=addresses.choose_training_address(source_address(endpoint[0])))
+        self._me = replace(
+            self._me, address=addresses.choose_training_address(get_source_address(endpoint[0]))
+        )
         with self._resources, self._connect(*endpoint) as session:
             offer = rendezvous.await_offer(session, endpoint, self._signals)
             session.log.post(Join(self._me.id, self._me, endpoint[0]))

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from hf_decentral.averaging import OPTIONAL_CODECS
-from hf_decentral.errors import SettingsError, no_period, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range, unsupported_period_error
 from hf_decentral.names import Table, split
 
 
@@ -56,7 +56,7 @@ class Algorithm:
                 expected = f"none: {self} averages one fragment in every step"
                 raise out_of_range("period", period, expected, f"write averaging='blend({period})'")
             own = not self.takes_any_topology
-            raise no_period(str(self), self.topology if own else "...", period, own)
+            raise unsupported_period_error(str(self), self.topology if own else "...", period, own)
         return replace(self, period=period)
 
     def using(self, order: str | None = None, averaging: str | None = None) -> Algorithm:

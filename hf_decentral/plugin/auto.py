@@ -21,15 +21,15 @@ from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto, replace_auto
-from hf_decentral.engine.attach import replan, restore
+from hf_decentral.engine.attach import replan, restore_plan
 from hf_decentral.engine.handshake import build_on_all_ranks
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.engine.registry import list_handles
-from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, wrong_checkpoint
+from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, checkpoint_mismatch_error
 from hf_decentral.log import show
 from hf_decentral.plugin.trial import (
     MIN_RESUMED_STEPS,
-    TRIAL,
+    TRIAL_STEPS,
     Choices,
     Trial,
     build_idle_topology,
@@ -40,7 +40,7 @@ from hf_decentral.timing import choose
 from hf_decentral.timing.assumed import matches_model_size
 from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
-from hf_decentral.timing.measured import Measured, content, read
+from hf_decentral.timing.measured import Measured, read_cluster_file, to_file_content
 from hf_decentral.transport import find_hosts
 
 State = dict[str, Any]
@@ -58,7 +58,7 @@ class AutoChoice:
     why: str
 
 
-class Auto:
+class AutoTopology:
     """Chooses a run's topology. ``chosen`` is None until then; only the ``first`` worker logs it."""
 
     def __init__(self, settings: Settings, workers: int, first: bool) -> None:
@@ -144,7 +144,7 @@ class Auto:
         def make() -> list[tuple[str, str]]:
             own = self._settings.averaging
             if known is not None and self._settings.is_given("averaging") and known[1] != own:
-                raise wrong_checkpoint(f"averaging {known[1]!r}", f"averaging {own!r}")
+                raise checkpoint_mismatch_error(f"averaging {known[1]!r}", f"averaging {own!r}")
             return plans
 
         transport = self._trials[0].handle.transport
@@ -155,14 +155,14 @@ class Auto:
         trials = {id(trial.optimizer): trial for trial in self._trials}
         for optimizer, plan in zip(optimizers, plans, strict=True):
             if id(optimizer) in trials:
-                self._restore_trial(trials[id(optimizer)], *plan, MIN_RESUMED_STEPS if same else TRIAL)
+                self._restore_trial(trials[id(optimizer)], *plan, MIN_RESUMED_STEPS if same else TRIAL_STEPS)
 
     def _restore_trial(self, trial: Trial, topology: str, averaging: str, steps: int) -> None:
         trial.stop_timing()
         if not is_auto(topology):
-            restore(trial.handle, topology, averaging, hosts=self._get_hosts(trial))
+            restore_plan(trial.handle, topology, averaging, hosts=self._get_hosts(trial))
             return
-        restore(trial.handle, build_idle_topology(self._settings.topology, self._workers), PLAIN)
+        restore_plan(trial.handle, build_idle_topology(self._settings.topology, self._workers), PLAIN)
         if self.chosen is None and self._settings.cluster is not None:
             self._choose_from_file(trial)
         elif self.chosen is None:
@@ -174,7 +174,7 @@ class Auto:
         Each optimizer switches at the end of its own step, when its parameters are not in use.
         """
         largest = max(self._trials, key=lambda trial: trial.parameter_bytes)
-        patience = 0 if trial is largest else (_PATIENCE - 1) * TRIAL
+        patience = 0 if trial is largest else (_PATIENCE - 1) * TRIAL_STEPS
         if self.chosen is None and trial.steps_past_end >= patience:
             self._measure_and_choose()
         if self.chosen is not None:
@@ -215,7 +215,7 @@ class Auto:
             return
         path = Path(self._settings.write_cluster).expanduser()
         try:
-            files.write_json(path, content(measured))
+            files.write_json(path, to_file_content(measured))
             show(f"wrote the cluster measurements to {path}, for hf-decentral plan --cluster")
         except SettingsError as error:
             show(str(error))
@@ -226,7 +226,7 @@ class Auto:
         path = Path(str(self._settings.cluster)).expanduser()
 
         def make() -> AutoChoice:
-            measured = read(path)
+            measured = read_cluster_file(path)
             if [*map(measured.hosts.index, measured.hosts)] != [*map(hosts.index, hosts)]:
                 raise SettingsError(
                     f"{path} describes {_describe_layout(measured.hosts)}, "
@@ -251,7 +251,7 @@ class Auto:
         )
         self._set_choice(choice)
         # No averaging is needed first: all workers start with equal parameters.
-        restore(trial.handle, choice.topology, choice.averaging, hosts=hosts)
+        restore_plan(trial.handle, choice.topology, choice.averaging, hosts=hosts)
 
     def _pick_best(self, measured: Measured, trial: Trial) -> AutoChoice:
         names, averagings = self._get_choices(trial)

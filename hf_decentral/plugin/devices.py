@@ -10,7 +10,7 @@ from accelerate.utils import is_torch_xla_available, parse_flag_from_env
 from hf_decentral.config.launch_file import read_launch_file
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
-from hf_decentral.startup import launcher_config
+from hf_decentral.startup import find_launcher_config
 
 
 def use_cpu(backend: str | None = None) -> bool:
@@ -28,7 +28,7 @@ def use_cpu(backend: str | None = None) -> bool:
     if os.environ.get("ACCELERATE_USE_CPU"):
         return bool(parse_flag_from_env("ACCELERATE_USE_CPU"))
     # Accelerate passes use_cpu on only when it starts a single process.
-    config = launcher_config()
+    config = find_launcher_config()
     if (
         config is not None
         and read_launch_file(config, "accelerate launch --config_file").get("use_cpu") is True

@@ -11,7 +11,7 @@ from torch import nn
 
 from hf_decentral.engine import stopping
 from hf_decentral.engine.parameters import count_copies, get_params, to_local
-from hf_decentral.engine.schedule import WIDTH, Sketcher
+from hf_decentral.engine.schedule import SKETCH_WIDTH, Sketcher
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.transport.stopwatch import read_clock
 
@@ -98,7 +98,7 @@ def estimate_distance(plugin: DecentralizedPlugin) -> float:
     if not handles or plugin.workers == 1:
         return 0.0
     transport, sketcher = handles[0].transport, Sketcher()
-    sketch = torch.zeros((1, WIDTH), dtype=torch.float64, device=plugin.accelerator.device)
+    sketch = torch.zeros((1, SKETCH_WIDTH), dtype=torch.float64, device=plugin.accelerator.device)
     params = (p for optimizer in plugin.handler.optimizers for p in get_params(optimizer))
     for number, p in enumerate(dict.fromkeys(params)):
         if p.requires_grad:

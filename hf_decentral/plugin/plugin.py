@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
     from hf_decentral.elastic.handler import ElasticHandler
     from hf_decentral.engine import Gossip
-    from hf_decentral.plugin.auto import Auto
+    from hf_decentral.plugin.auto import AutoTopology
 
 _PLUGIN = "_hf_decentral_plugin"
 
@@ -95,7 +95,7 @@ class DecentralizedPlugin:
             )
         self._accelerator: Accelerator | None = None
         self.axis: DeviceMesh | None = None
-        self.auto: Auto | None = None
+        self.auto: AutoTopology | None = None
         self.progress = Progress()
         self._shard_was_called = False
 
@@ -144,9 +144,9 @@ class DecentralizedPlugin:
         shown = replace(self.settings, topology=self.topology)
         self.report = report_class(self._handler, shown, log_to_trackers(accelerator))
         if self.settings.auto:
-            from hf_decentral.plugin.auto import Auto  # only such a run loads the planner
+            from hf_decentral.plugin.auto import AutoTopology  # only such a run loads the planner
 
-            self.auto = Auto(self.settings, self.workers, accelerator.is_main_process)
+            self.auto = AutoTopology(self.settings, self.workers, accelerator.is_main_process)
             self.auto.on_choice = self._handler.tally.restart  # the first steps only measure
         Wrapping(
             accelerator, self._handler, self.average_parameters, self.check_agreement, self.auto, self.report
@@ -431,7 +431,7 @@ class DecentralizedPlugin:
         Raises:
             LeftBehind: here or in the loop's body, if this host was dropped. A new loop joins again.
         """
-        start = self.progress.first_step(start, total, self.accelerator.is_main_process)
+        start = self.progress.get_first_step(start, total, self.accelerator.is_main_process)
         if not self.accelerator.sync_gradients:  # an earlier loop ended between the micro-batches of a step
             self.accelerator.step = 0
         objects = collect_loop_state(self.accelerator, self.progress.seeds)
@@ -465,7 +465,7 @@ class DecentralizedPlugin:
         """
         with self.translate_errors():
             self._preemption.check(save)
-        self.handler.save_on_signal = self._preemption.saver(save)
+        self.handler.save_on_signal = self._preemption.make_save_function(save)
 
     def gather(self, value: Any) -> list[Any]:
         """Return the value of every process, by pickle; tensors arrive on the CPU. Collective.

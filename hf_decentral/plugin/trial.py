@@ -29,7 +29,7 @@ _MAX_CODEC_BYTES = 12_000_000  # codecs are timed on at most this much, and the 
 
 _WARM_UP = 2  # the first steps are slower, and are not timed
 _TIMED_STEPS = 8
-TRIAL = _WARM_UP + _TIMED_STEPS + 1  # the choice is made at the end of one more, untimed step
+TRIAL_STEPS = _WARM_UP + _TIMED_STEPS + 1  # the choice is made at the end of one more, untimed step
 MIN_RESUMED_STEPS = _WARM_UP + _TIMED_STEPS // 2 + 1  # for a trial that resumes from a checkpoint
 
 
@@ -58,7 +58,7 @@ class Trial:
         self._on_step = after
         self._step = 0
         self._first_step: int | None = None
-        self._length = TRIAL
+        self._length = TRIAL_STEPS
         optimizer.register_step_pre_hook(self._before_step)
         optimizer.register_step_post_hook(self._after_step)
 
@@ -71,10 +71,12 @@ class Trial:
     def steps_past_end(self) -> int:
         """The number of steps since the end of the trial; negative before it."""
         if self._first_step is None:
-            return -TRIAL
+            return -TRIAL_STEPS
         # A resumed trial ends at its original step, unless that leaves too few steps to time.
         end = (
-            self._first_step + TRIAL if self._length == TRIAL else max(TRIAL, self._first_step + self._length)
+            self._first_step + TRIAL_STEPS
+            if self._length == TRIAL_STEPS
+            else max(TRIAL_STEPS, self._first_step + self._length)
         )
         return self.handle.step - end
 
@@ -83,7 +85,7 @@ class Trial:
         """The bytes of the trained parameters."""
         return count_trained_bytes(self.optimizer)
 
-    def start_timing(self, steps: int = TRIAL) -> None:
+    def start_timing(self, steps: int = TRIAL_STEPS) -> None:
         """Start timing, for a trial of ``steps`` steps from the next one."""
         self.stop_timing()
         self._first_step, self._length = None, steps

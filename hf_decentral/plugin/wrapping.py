@@ -36,7 +36,7 @@ from hf_decentral.plugin.launch import is_sharded
 from hf_decentral.plugin.report import RunReport
 
 if TYPE_CHECKING:
-    from hf_decentral.plugin.auto import Auto
+    from hf_decentral.plugin.auto import AutoTopology
 
 
 class Wrapping:
@@ -58,7 +58,7 @@ class Wrapping:
         handler: SyncHandler,
         average_parameters: Callable[[], None],
         check_agreement: Callable[[], None],
-        auto: Auto | None,
+        auto: AutoTopology | None,
         report: RunReport,
     ) -> None:
         self._accelerator, self._handler = accelerator, handler

@@ -22,7 +22,7 @@ from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.engine.all_reduce import comm_hook
 from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, gather_world, loop_without_steps
+from hf_decentral.engine.handler import SyncConfig, gather_world, make_step_loop_error
 from hf_decentral.engine.handshake import check_same
 from hf_decentral.engine.parameters import find_trained_models
 from hf_decentral.errors import SettingsError
@@ -99,7 +99,7 @@ class PlainDDP:
         self._flags.apply()
         run, workers = default_to_all_reduce(resolve_settings({})), dist.get_world_size()
         if run.lighthouse:
-            raise loop_without_steps()
+            raise make_step_loop_error()
         if run.strategy.gossips:
             raise SettingsError(
                 f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a script that "

@@ -24,7 +24,7 @@ from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config import settings
 from hf_decentral.config.sources import default_to_all_reduce, read_launch_settings
-from hf_decentral.engine.handler import loop_without_steps
+from hf_decentral.engine.handler import make_step_loop_error
 from hf_decentral.engine.registry import list_handles
 from hf_decentral.errors import CheckpointError
 from hf_decentral.log import warn_once
@@ -126,7 +126,7 @@ class Patches:
             plugin.settings = default_to_all_reduce(plugin.settings)
         run = plugin.settings
         if run.lighthouse:
-            raise loop_without_steps()
+            raise make_step_loop_error()
         if not plugin.gossips and plugin.averaging == PLAIN:
             launch.check_world(accelerator)
             plugin.check_agreement()

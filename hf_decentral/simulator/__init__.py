@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import later
+from hf_decentral._later import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral.simulator import problems
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Point", "Problem", "Run", "problems", "simulate"]
 
-__getattr__ = later(
+__getattr__ = make_lazy_getattr(
     __name__,
     {
         "Point": "results",

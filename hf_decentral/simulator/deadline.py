@@ -33,15 +33,17 @@ def with_deadline(cluster: Cluster | None, deadline: float | None, setup: Setup)
     if deadline is None:
         if cluster is None or not setup.algorithm.deadline:
             return cluster
-        deadline = cluster.law.mean
+        deadline = cluster.distribution.mean
     if setup.algorithm.alone:
         raise out_of_range("deadline", deadline, f"none: {setup.algorithm} has no global step", "omit it")
     if cluster is None:
         raise out_of_range("deadline", deadline, "compute times as well", "give --compute, or a Cluster")
-    sample = cluster.law.mean * min(cluster.slow.get(w, 1.0) for w in range(setup.workers)) / setup.batch
+    sample = (
+        cluster.distribution.mean * min(cluster.slow.get(w, 1.0) for w in range(setup.workers)) / setup.batch
+    )
     if not sample <= deadline < math.inf:
         expected = f"at least {sample:.3g} seconds, the fastest worker's mean time for one sample"
         raise out_of_range(
-            "deadline", deadline, expected, f"give deadline={max(cluster.law.mean, 2 * sample):.3g}"
+            "deadline", deadline, expected, f"give deadline={max(cluster.distribution.mean, 2 * sample):.3g}"
         )
     return DeadlineCluster(**asdict(cluster), deadline=deadline)

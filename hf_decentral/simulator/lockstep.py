@@ -18,13 +18,13 @@ from hf_decentral.simulator.gradients import Gradients, stack_parameters
 from hf_decentral.simulator.members import Members, find_donors, find_neighbours
 from hf_decentral.simulator.results import Setup, compute_consensus_distance, evaluate, make_optimizer_factory
 from hf_decentral.timing import Clock, Cluster
-from hf_decentral.timing.clock import Sent
+from hf_decentral.timing.clock import RoundTraffic
 from hf_decentral.transport import Memory, Pending, Send
 
 BUCKET_MB = 4.0
 _MAX_NAMED_WORKERS = 8  # in an error message
 
-_Phase = dict[tuple[int, bool], Sent]
+_Phase = dict[tuple[int, bool], RoundTraffic]
 """Messages that are in flight together, by the id of their round and whether they are compressed."""
 
 
@@ -61,12 +61,12 @@ class CountingTransport(Memory):
         if turn == len(phases):
             phases.append({})
         compressed = request.codec is not None
-        sent = phases[turn].get((id(request.round), compressed), Sent(request.round, 0.0, compressed))
+        sent = phases[turn].get((id(request.round), compressed), RoundTraffic(request.round, 0.0, compressed))
         phases[turn][id(request.round), compressed] = sent._replace(bytes=sent.bytes + added)
         return pending
 
-    def get_phases(self, step: int) -> list[list[Sent]]:
-        """Return the traffic of a step's round, in the format that :meth:`Clock.exchange` takes."""
+    def get_phases(self, step: int) -> list[list[RoundTraffic]]:
+        """Return the traffic of a step's round, in the format that :meth:`Clock.build_exchange` takes."""
         return [list(phase.values()) for phase in self._rounds.get(step, ())]
 
     def reset_counters(self, closed: float) -> None:
@@ -107,10 +107,10 @@ class Simulation:
         self.handle = gossip(self.optimizer)
         plan = self.handle.plan
         self.topology = self.handle.topology
-        self.transport.history = plan.late_by + 1
+        self.transport.history = plan.extra_delay + 1
         self._clock: Clock | None = None
         if cluster is not None:
-            order, late_by = plan.order.value, plan.late_by
+            order, late_by = plan.order.value, plan.extra_delay
             self._clock = Clock(cluster, setup.workers, order, setup.seed, late_by, self.topology)
         self.between_steps = True  # `state_dict` is valid only then
         self._sent = 0.0
@@ -146,8 +146,8 @@ class Simulation:
         self._losses = None
         if self._clock is not None:
             # The round whose result was applied in this step.
-            sent = self.transport.get_phases(self.done - self.handle.plan.late_by)
-            self._clock.advance(self._clock.exchange(sent), absent=self.absent)
+            sent = self.transport.get_phases(self.done - self.handle.plan.extra_delay)
+            self._clock.advance(self._clock.build_exchange(sent), absent=self.absent)
         self.done += 1
         self.between_steps = True
 
@@ -200,7 +200,7 @@ class Simulation:
         """Return the state of the run, as tensors and plain values."""
         self.handle.finish()
         # A round that is still in flight is sent again on resume.
-        sent_again = any(bucket.begun == self.transport.latest for bucket in self.handle.buckets())
+        sent_again = any(bucket.in_flight_step == self.transport.latest for bucket in self.handle.buckets())
         return {
             "done": self.done,
             "skipped": self.skipped,
@@ -209,7 +209,7 @@ class Simulation:
             "optimizer": self.optimizer.state_dict(),
             "sent_bytes": self.sent_bytes,
             "closed_bytes": self.transport.closed if sent_again else self.sent_bytes,
-            "clock": None if self._clock is None else self._clock.state(),
+            "clock": None if self._clock is None else self._clock.state_dict(),
         }
 
     @torch.no_grad()
@@ -223,7 +223,7 @@ class Simulation:
         self._sent = state["sent_bytes"]
         self._losses = None
         if self._clock is not None and state["clock"] is not None:
-            self._clock.load(state["clock"])
+            self._clock.load_state_dict(state["clock"])
 
 
 def make_arguments(setup: Setup) -> dict[str, Any]:

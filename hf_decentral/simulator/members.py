@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
-from hf_decentral.errors import SettingsError, TopologyError, nobody_left, out_of_range
+from hf_decentral.errors import SettingsError, TopologyError, no_workers_left_error, out_of_range
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.combinators import without
@@ -75,7 +75,7 @@ class Members:
                 raise out_of_range("joins", dict(self.joins), f"not time {time} for worker {worker}", advice)
         for time in (0, *self.times):
             if len(self.absent(time)) == self.workers:
-                raise nobody_left(self.workers)
+                raise no_workers_left_error(self.workers)
 
     @property
     def times(self) -> tuple[float, ...]:

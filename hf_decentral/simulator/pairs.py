@@ -21,7 +21,7 @@ from torch import Tensor
 
 from hf_decentral.errors import out_of_range
 from hf_decentral.simulator.members import Members, Neighbours, find_donors, find_partners
-from hf_decentral.timing.cluster import Cluster, Purpose, uniform
+from hf_decentral.timing.cluster import Cluster, RandomStream, draw_uniform
 from hf_decentral.timing.links import Links
 
 NO_PARTNER = -1
@@ -285,12 +285,14 @@ class Pairs:
             present = [j for j in present if j not in self._absent]
         if not present:
             return NO_PARTNER
-        return present[int(uniform(self._seed, self.steps[worker], worker, Purpose.PARTNER) * len(present))]
+        return present[
+            int(draw_uniform(self._seed, self.steps[worker], worker, RandomStream.PARTNER) * len(present))
+        ]
 
     def _on_join(self, worker: int, replicas: Replicas) -> None:
         near = find_donors(worker, self._neighbours, self._absent)
         if near:
-            u = uniform(self._seed, self._lives[worker], worker, Purpose.GIVER)
+            u = draw_uniform(self._seed, self._lives[worker], worker, RandomStream.GIVER)
             replicas.adopt(worker, near[int(u * len(near))])
         self._absent.discard(worker)
         self._reset_worker(worker)

@@ -130,7 +130,7 @@ def _assign_styles(groups: Sequence[RunGroup]) -> dict[str, dict[str, Any]]:
     common = find_common_topology(groups)
     topologies = list(dict.fromkeys(group.topology for group in groups))
     several = len({group.algorithm for group in groups}) > 1
-    colours = pictures.colours(group.algorithm if several else group.topology for group in groups)
+    colours = pictures.assign_colours(group.algorithm if several else group.topology for group in groups)
     styles = {}
     for name, colour in colours.items():
         for group in groups:

@@ -22,7 +22,7 @@ from hf_decentral.errors import (
     DecentralizedError,
     SettingsError,
     TopologyError,
-    not_writable,
+    not_writable_error,
 )
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Problem, footprint, problems, simulate
@@ -130,7 +130,7 @@ class RunStore:
         try:
             path.unlink(missing_ok=True)
         except OSError as error:
-            raise not_writable(path, str(error)) from error
+            raise not_writable_error(path, str(error)) from error
 
     def _get_path(self, description: dict[str, Any]) -> Path:
         return self._folder / f"{make_file_name(description)}.json"

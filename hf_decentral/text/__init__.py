@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import later
+from hf_decentral._later import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral.text.batches import ContextBatches, StreamBatches, TokenBatches
@@ -60,4 +60,6 @@ _EXPORTS = {
     "pretraining": "TextData load_text",
     "tokenizer": "load_vocabulary",
 }
-__getattr__ = later(__name__, {name: module for module, names in _EXPORTS.items() for name in names.split()})
+__getattr__ = make_lazy_getattr(
+    __name__, {name: module for module, names in _EXPORTS.items() for name in names.split()}
+)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import DataError
-from hf_decentral.files import manual_page
+from hf_decentral.files import get_manual_path
 from hf_decentral.text import decoding, readers
 
 logger = logging.getLogger(__name__)
@@ -89,7 +89,7 @@ def _translate_errors(name: str, config: str | None) -> Iterator[None]:
         # Its list of available configurations is on the second line.
         cause = " ".join(str(error).splitlines()[:2]) or "no reason given"
         if Path(name).exists():
-            advice = f"check its files and the configuration; {manual_page('data.md')} lists the formats"
+            advice = f"check its files and the configuration; {get_manual_path('data.md')} lists the formats"
         elif "/" not in name:
             advice = f"there is no such folder, and an id needs its owner: OWNER/{name}"
         else:

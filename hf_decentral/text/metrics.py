@@ -247,7 +247,7 @@ def find_wordnet(wordnet: str | Path | None = None) -> Path | None:
     return next((place.resolve() for place in places if _holds_wordnet(place)), None)
 
 
-def wordnet_warning(wordnet: str | Path | None = None) -> str | None:
+def get_wordnet_warning(wordnet: str | Path | None = None) -> str | None:
     """Return a warning to show before training if METEOR cannot be computed here, else None.
 
     Raises:

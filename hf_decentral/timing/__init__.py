@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import later
+from hf_decentral._later import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral.timing.clock import Clock as Clock
@@ -19,4 +19,4 @@ _HOMES = {
     "predict": ("Prediction",),
     "units": ("bits_per_second",),
 }
-__getattr__ = later(__name__, {name: home for home, names in _HOMES.items() for name in names})
+__getattr__ = make_lazy_getattr(__name__, {name: home for home, names in _HOMES.items() for name in names})

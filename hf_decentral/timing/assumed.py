@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from hf_decentral.errors import SettingsError, missing_flag, out_of_range
-from hf_decentral.timing.cluster import Cluster, Law
+from hf_decentral.errors import SettingsError, missing_flag_error, out_of_range
+from hf_decentral.timing.cluster import Cluster, Distribution
 from hf_decentral.timing.measured import Measured, Work
 from hf_decentral.timing.units import MODELS
 
 
-def parameters(name: str) -> int:
+def get_parameter_count(name: str) -> int:
     """Return the number of parameters of a model in :data:`MODELS`."""
     key = name.strip().lower()
     return MODELS[key if key in MODELS else name]
@@ -49,7 +49,7 @@ class Figures:
     dtype: str | None = None  # dtype of the parameters, a key of `DTYPES`
 
 
-def assumed(figures: Figures, model: str = "") -> Measured:
+def assume_cluster(figures: Figures, model: str = "") -> Measured:
     """Build a cluster description from nominal figures, without measuring anything.
 
     Adam is assumed to make seven passes over the parameters at 600 GB/s, in at most a fifth of the step; an
@@ -61,18 +61,18 @@ def assumed(figures: Figures, model: str = "") -> Measured:
     """
     hosts, size = _resolve_layout(figures, 1, 1)
     if figures.parameter_bytes is None:
-        raise missing_flag("--model or --params", "to count the bytes that are sent")
+        raise missing_flag_error("--model or --params", "to count the bytes that are sent")
     if figures.step_seconds is None:
-        raise missing_flag("--step-seconds", "to estimate how much communication overlaps with compute")
+        raise missing_flag_error("--step-seconds", "to estimate how much communication overlaps with compute")
     if hosts > 1 and figures.link is None:
-        raise missing_flag("--link", "to time the communication between hosts")
+        raise missing_flag_error("--link", "to time the communication between hosts")
     local = min(
         _MAX_OPTIMIZER_SHARE * figures.step_seconds,
         STEP_PASSES * figures.parameter_bytes / _MEMORY_BYTES_PER_SECOND,
     )
     cv = 0.05 if figures.step_cv is None else figures.step_cv
     cluster = Cluster(
-        compute=spread(figures.step_seconds - local, cv),
+        compute=format_lognormal(figures.step_seconds - local, cv),
         slow=dict(figures.slow or {}),
         link=figures.link or "none",
         latency=_LATENCY if figures.latency is None else figures.latency,
@@ -86,7 +86,9 @@ def assumed(figures: Figures, model: str = "") -> Measured:
     return Measured(hosts * size, cluster, work, model, dict(UNCERTAINTY), about)
 
 
-def instead(measured: Measured, figures: Figures, flag: str = "--params") -> tuple[Measured, list[str]]:
+def override_figures(
+    measured: Measured, figures: Figures, flag: str = "--params"
+) -> tuple[Measured, list[str]]:
     """Return the measured cluster with the given figures replaced, and notes for the user.
 
     A replaced figure gets the uncertainty of an assumption, as do the links if the layout changes.
@@ -118,12 +120,12 @@ def instead(measured: Measured, figures: Figures, flag: str = "--params") -> tup
     return _widen_uncertainty(replace(other, cluster=replace(cluster, **changes)), uncertain), notes
 
 
-def spread(mean: float, cv: float) -> str:
+def format_lognormal(mean: float, cv: float) -> str:
     """Return the spec of a lognormal distribution with this mean (seconds) and coefficient of variation."""
     if cv == 0:
         return f"{mean:.9g}"
     variance = math.log1p(cv * cv)
-    return Law("lognormal", (mean * math.exp(-variance / 2), math.sqrt(variance))).text
+    return Distribution("lognormal", (mean * math.exp(-variance / 2), math.sqrt(variance))).text
 
 
 def matches_model_size(measured: Measured, parameter_bytes: float) -> bool:
@@ -152,30 +154,30 @@ def _override_model(measured: Measured, figures: Figures, flag: str) -> Measured
 
 
 def _override_step_time(measured: Measured, figures: Figures) -> Measured:
-    law, work = measured.cluster.law, measured.work
+    law, work = measured.cluster.distribution, measured.work
     mean, step = law.mean, figures.step_seconds
     if step is not None:
         local = min(work.local_seconds, _MAX_OPTIMIZER_SHARE * step)
         mean = step - local
         measured = replace(measured, work=replace(work, local_seconds=local))
     cv = figures.step_cv
-    text = law.scaled(mean / law.mean).text if cv is None else spread(mean, cv)
+    text = law.scaled(mean / law.mean).text if cv is None else format_lognormal(mean, cv)
     return replace(measured, cluster=replace(measured.cluster, compute=text))
 
 
 def _override_layout(measured: Measured, figures: Figures, notes: list[str]) -> Measured:
     if figures.hosts is None and figures.workers_per_host is None:
         return measured
-    sizes = per_host(measured)
+    sizes = count_workers_per_host(measured)
     if figures.workers_per_host is None:
         check_equal_hosts(sizes)
     hosts, size = _resolve_layout(figures, len(sizes), sizes[0])
     if [size] * hosts == sizes:
         return measured
     if hosts > 1 and len(sizes) == 1 and figures.link is None:
-        raise missing_flag("--link", "to time several hosts, since only one was measured")
+        raise missing_flag_error("--link", "to time several hosts, since only one was measured")
     if size > 1 and max(sizes) == 1 and figures.intra_link is None:
-        raise missing_flag(
+        raise missing_flag_error(
             "--intra-link", "to time links inside a host, since one worker per host was measured"
         )
     known = f"{len(sizes)} x {sizes[0]}" if len(set(sizes)) == 1 else ",".join(map(str, sizes))
@@ -196,7 +198,7 @@ def with_layout(measured: Measured, hosts: int, size: int) -> Measured:
     return replace(measured, workers=workers, cluster=cluster)
 
 
-def per_host(measured: Measured) -> list[int]:
+def count_workers_per_host(measured: Measured) -> list[int]:
     """Return the number of workers on each host."""
     numbers = measured.hosts
     return [numbers.count(host) for host in dict.fromkeys(numbers)]

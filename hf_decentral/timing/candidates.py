@@ -78,7 +78,7 @@ class _RecordingTransport(Memory):
 
     saw_codec = False
 
-    def start(self, request: Send, step: int, bucket: int) -> Pending:
+    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
         """Start the exchange, and record whether it uses a codec."""
         self.saw_codec = self.saw_codec or request.codec is not None
         return super().start(request, step, bucket)
@@ -100,7 +100,7 @@ def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> Payload:
         method.prepare(bucket.x, topology.rounds(), bucket.layout, state)
     x.copy_(_WEIGHT_STD * torch.randn(x.shape, generator=torch.Generator().manual_seed(0)))
     before = float((x[0] - x[1]).double().norm())
-    bucket.fill()
+    bucket.copy_from_params()
     bucket.apply(
         Transfer(method(bucket.x, topology(0), state), bucket.x, transport, 0, 0, method.background), state
     )
@@ -110,7 +110,7 @@ def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> Payload:
     )
 
 
-def dtype_of(measured: Measured) -> torch.dtype:
+def get_parameter_dtype(measured: Measured) -> torch.dtype:
     """Return the dtype in which the parameters are sent; float32 if the cluster file names none."""
     name = str(measured.about.get("dtype", "")).removeprefix("torch.")
     dtype: torch.dtype = getattr(torch, name if name in DTYPES else "float32")
@@ -129,7 +129,7 @@ def estimate_averaging_cost(measured: Measured, name: str) -> CompressionCost | 
     known = measured.work.codings.get(name)
     if known is not None:
         return known
-    counted = measure_payload(name, dtype_of(measured))
+    counted = measure_payload(name, get_parameter_dtype(measured))
     if not counted.encoded and counted.share >= 1:
         return None
     one_pass = measured.work.local_seconds / STEP_PASSES
@@ -142,7 +142,7 @@ def estimate_quantizer_cost(measured: Measured, fmt: str) -> CompressionCost:
     Bytes are always counted, since tiles depend on the number of workers. Seconds that were not measured are
     estimated from those of gossip's codec, or else as in :func:`estimate_averaging_cost`.
     """
-    work, width = measured.work, dtype_of(measured).itemsize
+    work, width = measured.work, get_parameter_dtype(measured).itemsize
     shapes = work.shapes or guess_transformer_shapes(work.parameter_bytes / width)
     share = (
         count_bytes_per_element(shapes, fmt, measured.workers, measured.about.get("backend") == "gloo")
@@ -224,14 +224,14 @@ def list_candidates(
                 if names is not None or averagings is not None:
                     left_out[f"{name} + {averaging}"] = _summarize_error(error)
                 continue
-            chosen.append(Candidate(topology.name, averaging, topology, plan.order.value, plan.late_by))
+            chosen.append(Candidate(topology.name, averaging, topology, plan.order.value, plan.extra_delay))
     return chosen, left_out
 
 
 def _list_gradient_formats(measured: Measured) -> list[str]:
     """Return how All-Reduce can compress gradients; on a single host they are not quantized."""
     unquantized = (name for name in FORMATS if name not in QUANTIZED)
-    hooks = [name for name in unquantized if measure_payload(name, dtype_of(measured)).share < 1]
+    hooks = [name for name in unquantized if measure_payload(name, get_parameter_dtype(measured)).share < 1]
     return [*hooks, *QUANTIZED] if len(set(measured.hosts)) > 1 else hooks
 
 
@@ -296,7 +296,10 @@ def is_worth_compressing(topology: Topology, measured: Measured, averaging: str)
     active = list({id(round): round for round in topology.rounds() if not round.idle}.values())
     if methods.build(averaging).repeats and len(active) > MAX_STATEFUL_ROUNDS:
         return False
-    if averaging not in measured.work.codings and not measure_payload(averaging, dtype_of(measured)).encoded:
+    if (
+        averaging not in measured.work.codings
+        and not measure_payload(averaging, get_parameter_dtype(measured)).encoded
+    ):
         return False
     cost = estimate_averaging_cost(measured, averaging)
     if cost is None:

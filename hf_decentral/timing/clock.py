@@ -26,14 +26,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hf_decentral.engine.plan import Order
-from hf_decentral.errors import nobody_left, out_of_range, unknown_name
+from hf_decentral.errors import no_workers_left_error, out_of_range, unknown_name
 from hf_decentral.rounds import Round
 from hf_decentral.timing.cluster import Cluster, Vector
 from hf_decentral.timing.links import Links, RoundCosts
 from hf_decentral.topology.base import Topology
 
 
-class Sent(NamedTuple):
+class RoundTraffic(NamedTuple):
     """The bytes that were sent in one round."""
 
     round: Round  # who receives from whom
@@ -109,7 +109,7 @@ class Clock:
         times: Vector = self._times.copy()
         return times
 
-    def exchange(self, phases: Sequence[Sequence[Sent]]) -> Exchange | None:
+    def build_exchange(self, phases: Sequence[Sequence[RoundTraffic]]) -> Exchange | None:
         """Convert the traffic of one step into an :class:`Exchange`; return None if nothing was sent."""
         transfers = []
         for phase in phases:
@@ -163,7 +163,7 @@ class Clock:
         averaged: Vector = np.maximum(busy, last + exchange.overhead_seconds) + bucket_seconds
         return averaged
 
-    def state(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the clock's state as plain Python numbers and lists."""
         return {
             "step": self.step,
@@ -172,8 +172,8 @@ class Clock:
             "begins": [times.tolist() for times in self._begins],
         }
 
-    def load(self, state: dict[str, Any]) -> None:
-        """Restore the state that :meth:`state` returned."""
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state that :meth:`state_dict` returned."""
         self.step = int(state["step"])
         self._times, self._arrived = (
             np.array(state[name], dtype=np.float64) for name in ("times", "arrived")
@@ -184,7 +184,7 @@ class Clock:
     def _fill_absent(self, times: Vector, absent: frozenset[int]) -> Vector:
         """Return ``times`` with each absent worker set to the time of the slowest present one."""
         if len(absent) >= self.workers:
-            raise nobody_left(self.workers)
+            raise no_workers_left_error(self.workers)
         gone = list(absent)
         carried: Vector = times.copy()
         carried[gone] = -np.inf

@@ -27,7 +27,7 @@ Vector = NDArray[np.float64]
 Numbers = tuple[float, ...]
 
 
-class Purpose(IntEnum):
+class RandomStream(IntEnum):
     """Independent streams of random numbers, one for each use."""
 
     COMPUTE = 0
@@ -37,7 +37,7 @@ class Purpose(IntEnum):
 
 
 @lru_cache(maxsize=256)  # the compared methods draw the same steps again
-def draw_uniforms(seed: int, step: int, workers: int, purpose: Purpose) -> Vector:
+def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStream) -> Vector:
     """Return a uniform number in (0, 1) for each worker, ``[W]``. The array is cached: do not modify it."""
     counter = np.array([0, 0, 0, int(purpose)], dtype=np.uint64)
     key = np.array([seed % 2**64, step], dtype=np.uint64)
@@ -47,7 +47,7 @@ def draw_uniforms(seed: int, step: int, workers: int, purpose: Purpose) -> Vecto
     return fractions
 
 
-def uniform(seed: int, step: int, worker: int, purpose: Purpose) -> float:
+def draw_uniform(seed: int, step: int, worker: int, purpose: RandomStream) -> float:
     """Return one worker's entry of :func:`draw_uniforms`."""
     return float(draw_uniforms(seed, step, worker + 1, purpose)[worker])
 
@@ -119,7 +119,7 @@ _FAMILIES = Table(
 
 
 @dataclass(frozen=True)
-class Law:
+class Distribution:
     """The probability distribution of a duration in seconds."""
 
     kind: str  # the family, such as "lognormal"
@@ -139,13 +139,13 @@ class Law:
         """The distribution as a spec that can be parsed again, such as ``"lognormal(0.1, 0.3)"``."""
         return f"{self.kind}({', '.join(f'{number:.9g}' for number in self.numbers)})"
 
-    def scaled(self, factor: float) -> Law:
+    def scaled(self, factor: float) -> Distribution:
         """Return the distribution with all durations multiplied by ``factor``."""
         scales = 1 if self.kind == "lognormal" else len(self.numbers)  # sigma has no unit
-        return Law(self.kind, (*(n * factor for n in self.numbers[:scales]), *self.numbers[scales:]))
+        return Distribution(self.kind, (*(n * factor for n in self.numbers[:scales]), *self.numbers[scales:]))
 
 
-def law(text: str) -> Law:
+def parse_distribution(text: str) -> Distribution:
     """Parse a spec such as ``"lognormal(0.1, 0.3)"`` into a distribution of durations.
 
     Args:
@@ -174,7 +174,7 @@ def law(text: str) -> Law:
             f"{kind.syntax} takes {kind.expected}",
             "correct the parameters",
         )
-    return Law(name, numbers)
+    return Distribution(name, numbers)
 
 
 @dataclass(frozen=True)
@@ -200,7 +200,7 @@ class Cluster:
     alone: float = 1.0
 
     def __post_init__(self) -> None:
-        law(self.compute)
+        parse_distribution(self.compute)
         bits_per_second(self.link)
         bits_per_second(self.inside)
         for name in ("latency", "inside_latency"):
@@ -220,9 +220,9 @@ class Cluster:
                 raise out_of_range("slow", dict(self.slow), "worker indices from 0, factors above 0", advice)
 
     @cached_property
-    def law(self) -> Law:
+    def distribution(self) -> Distribution:
         """The distribution of a step's compute time, before the factors in :attr:`slow`."""
-        return law(self.compute)
+        return parse_distribution(self.compute)
 
     def check(self, workers: int) -> None:
         """Raise a :class:`SettingsError` unless ``hosts`` and ``slow`` fit this number of workers."""
@@ -235,8 +235,8 @@ class Cluster:
 
     def seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
         """Return each worker's compute time in a step, ``[W]`` in seconds."""
-        times = self.law.quantile(
-            self._correlate(draw_uniforms(seed, step, workers, Purpose.COMPUTE), step, seed)
+        times = self.distribution.quantile(
+            self._correlate(draw_uniforms(seed, step, workers, RandomStream.COMPUTE), step, seed)
         )
         for worker, factor in self.slow.items():
             times[worker] *= factor
@@ -244,8 +244,10 @@ class Cluster:
 
     def seconds_of(self, worker: int, step: int, seed: int = 0) -> float:
         """Return one worker's compute time in a step, in seconds."""
-        own = np.array([uniform(seed, step, worker, Purpose.COMPUTE)])
-        return float(self.law.quantile(self._correlate(own, step, seed))[0]) * self.slow.get(worker, 1.0)
+        own = np.array([draw_uniform(seed, step, worker, RandomStream.COMPUTE)])
+        return float(self.distribution.quantile(self._correlate(own, step, seed))[0]) * self.slow.get(
+            worker, 1.0
+        )
 
     def _correlate(self, quantiles: Vector, step: int, seed: int) -> Vector:
         """Mix a component shared by all workers into their quantiles ``[W]`` (a Gaussian copula)."""
@@ -253,7 +255,7 @@ class Cluster:
             return quantiles
         import torch
 
-        common = normal_quantile(np.array([uniform(seed, step, 0, Purpose.COMMON)]))
+        common = normal_quantile(np.array([draw_uniform(seed, step, 0, RandomStream.COMMON)]))
         mixed = (
             math.sqrt(1 - self.correlation) * normal_quantile(quantiles)
             + math.sqrt(self.correlation) * common

@@ -19,7 +19,7 @@ from hf_decentral.codecs.quantizer import make_quantizer
 from hf_decentral.codecs.tiles import Chunk, choose_chunk_size, split_into_chunks
 from hf_decentral.rounds import Round
 from hf_decentral.timing.measured import CompressionCost, Shapes
-from hf_decentral.transport.combine import Combiner, decoded_sum
+from hf_decentral.transport.combine import Combiner, sum_decoded
 from hf_decentral.transport.stopwatch import read_clock
 from hf_decentral.transport.wire import Send
 
@@ -127,7 +127,7 @@ def _simulate_reply(request: Send) -> Tensor:
     if request.codec is None or request.into is None:
         return request.payload
     payload = request.payload[0]
-    decoded_sum([payload, payload], [0.5, 0.5], request.codec, request.into[0])
+    sum_decoded([payload, payload], [0.5, 0.5], request.codec, request.into[0])
     return request.into
 
 

@@ -12,10 +12,10 @@ import numpy as np
 import torch
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.cluster import Law, Vector, normal_quantile
+from hf_decentral.timing.cluster import Distribution, Vector, normal_quantile
 from hf_decentral.timing.codec_costs import CodecCosts
 from hf_decentral.timing.measured import (
-    EVEN,
+    EQUAL_LAYERS,
     CompressionCost,
     LinkEstimate,
     Measured,
@@ -65,17 +65,17 @@ def fit_distribution(samples: Sequence[float]) -> str:
     mean, logs = float(times.mean()), np.log(times)
     deviation, sigma = (float(x.std(ddof=1)) if len(x) > 1 else 0.0 for x in (times, logs))
     if deviation < _CONSTANT_CV * mean:
-        return Law("constant", (mean,)).text
+        return Distribution("constant", (mean,)).text
     smooth = []
     if mean >= 3.0001 * deviation:  # a bit more than "gaussian" requires, so that rounding keeps it valid
-        smooth.append((_ks_distance(times), Law("gaussian", (mean, deviation))))
+        smooth.append((_ks_distance(times), Distribution("gaussian", (mean, deviation))))
     if sigma <= 2.999:
-        smooth.append((_ks_distance(logs), Law("lognormal", (math.exp(logs.mean()), sigma))))
+        smooth.append((_ks_distance(logs), Distribution("lognormal", (math.exp(logs.mean()), sigma))))
     root = math.sqrt(len(times))
     near = [fitted for fitted in smooth if fitted[0] <= 1.035 / (root - 0.01 + 0.85 / root)]
     if near:
         return min(near, key=lambda fitted: round(fitted[0], 6))[1].text  # a tie goes to gaussian
-    return Law("empirical", _fit_quantiles(times)).text
+    return Distribution("empirical", _fit_quantiles(times)).text
 
 
 def _ks_distance(values: Vector) -> float:
@@ -230,7 +230,7 @@ def group_gradients(ready: Sequence[tuple[float, int]], forward: float) -> tuple
     """
     whole = sum(size for _, size in ready)
     if not whole:
-        return EVEN
+        return EQUAL_LAYERS
     groups: list[Piece] = []
     held, latest = 0, 0.0
     for time, size in sorted(ready):

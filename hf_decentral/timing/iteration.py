@@ -234,21 +234,23 @@ def simulate_timing(measured: Measured, method: Method, steps: int = 96, seed: i
         seed: the seed of the compute times; with equal seeds, two methods see the same slow steps.
     """
     cluster, local = measured.cluster, measured.work.local_seconds
-    mean = cluster.law.mean
+    mean = cluster.distribution.mean
     compute = mean + local
     slowest = mean * max(cluster.slow.get(worker, 1.0) for worker in range(measured.workers)) + local
-    step, sent_bytes = step_seconds(measured, method, steps, seed)
+    step, sent_bytes = simulate_step_time(measured, method, steps, seed)
     steady = step
-    if cluster.law.kind != "constant":
+    if cluster.distribution.kind != "constant":
         even = replace(cluster, compute=f"{mean:.12g}", correlation=0.0)
-        steady, _ = step_seconds(replace(measured, cluster=even), method, min(steps, 24), seed)
+        steady, _ = simulate_step_time(replace(measured, cluster=even), method, min(steps, 24), seed)
     wire = max(0.0, steady - slowest)
     stragglers = max(0.0, step - compute - wire)
     limit = "compute" if step <= 1.05 * compute else "wire" if wire >= stragglers else "stragglers"
     return Timing(step, compute, wire, stragglers, sent_bytes, limit)
 
 
-def step_seconds(measured: Measured, method: Method, steps: int = 96, seed: int = 0) -> tuple[float, float]:
+def simulate_step_time(
+    measured: Measured, method: Method, steps: int = 96, seed: int = 0
+) -> tuple[float, float]:
     """Return only the mean step time and the bytes sent per step; cheaper than :func:`simulate_timing`."""
     iteration = StepSimulation(measured.cluster, measured.work, method, measured.workers, seed)
     period = method.topology.period if method.topology is not None else 1

@@ -28,7 +28,7 @@ Piece = tuple[float, float]
 
 Shapes = tuple[tuple[int, ...], ...]
 
-EVEN: tuple[Piece, ...] = tuple(((k + 1) / 16, 1 / 16) for k in range(16))
+EQUAL_LAYERS: tuple[Piece, ...] = tuple(((k + 1) / 16, 1 / 16) for k in range(16))
 """The default gradient groups: sixteen equal layers."""
 
 _RATE_SIZES = 4  # this many of the largest message sizes determine the rate
@@ -170,7 +170,7 @@ class Work:
     fanout_overhead_seconds: float = 0.0  # if it sends several at once
     collective_overhead_seconds: float = 0.0  # in a collective
     allreduce_overhead_seconds: float = 0.0  # the total for an All-Reduce of all gradients
-    pieces: tuple[Piece, ...] = EVEN  # gradient groups, in the order backward produces them
+    pieces: tuple[Piece, ...] = EQUAL_LAYERS  # gradient groups, in the order backward produces them
     codings: Mapping[str, CompressionCost] = field(default_factory=dict)  # gossip's codecs, by name
     gradient_codings: Mapping[str, CompressionCost] = field(default_factory=dict)  # All-Reduce's quantizers
     shapes: Shapes = ()  # of the trained parameters; empty: not known
@@ -249,7 +249,7 @@ class Measured:
 
         longer = replace(
             c,
-            compute=c.law.scaled(compute).text,
+            compute=c.distribution.scaled(compute).text,
             link=scale_rate(c.link, link),
             latency=c.latency * link,
             inside=scale_rate(c.inside, inside),
@@ -258,17 +258,17 @@ class Measured:
         return replace(self, cluster=longer)
 
 
-def write(path: Path, measured: Measured) -> None:
+def write_cluster_file(path: Path, measured: Measured) -> None:
     """Write a cluster description as JSON."""
-    write_json(path, content(measured))
+    write_json(path, to_file_content(measured))
 
 
-def content(measured: Measured) -> dict[str, Any]:
+def to_file_content(measured: Measured) -> dict[str, Any]:
     """Return the content of a cluster file as a dict, including its version."""
     return {"version": VERSION, **asdict(measured)}
 
 
-def read(path: Path) -> Measured:
+def read_cluster_file(path: Path) -> Measured:
     """Read a cluster file.
 
     Raises:

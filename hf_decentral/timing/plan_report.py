@@ -13,7 +13,7 @@ from hf_decentral.timing.units import format_number
 if TYPE_CHECKING:
     from hf_decentral.timing.measured import Measured
     from hf_decentral.timing.planning import Plan as PlanResult
-    from hf_decentral.timing.planning import Point
+    from hf_decentral.timing.planning import ScalingPoint
     from hf_decentral.timing.predict import Prediction
 
 MAX_ROWS = 5
@@ -21,28 +21,28 @@ MAX_ROWS = 5
 
 def describe_cluster(measured: Measured) -> str:
     """Describe the model and the cluster in one line."""
-    from hf_decentral.timing.assumed import per_host
+    from hf_decentral.timing.assumed import count_workers_per_host
 
-    sizes, c = per_host(measured), measured.cluster
+    sizes, c = count_workers_per_host(measured), measured.cluster
     even = len(set(sizes)) == 1
     parts = [
         f"{len(sizes)} x {sizes[0]} workers" if even else f"{measured.workers} workers on {len(sizes)} hosts",
-        *([f"{units.shown_link(c.link)} between hosts"] if len(sizes) > 1 else []),
-        *([f"{units.shown_link(c.inside)} inside"] if max(sizes) > 1 else []),
+        *([f"{units.format_link_rate(c.link)} between hosts"] if len(sizes) > 1 else []),
+        *([f"{units.format_link_rate(c.inside)} inside"] if max(sizes) > 1 else []),
         f"{format_number(measured.work.parameter_bytes / 1e6)} MB of parameters",
-        f"{format_milliseconds(c.law.mean + measured.work.local_seconds)} ms a step alone",
+        f"{format_milliseconds(c.distribution.mean + measured.work.local_seconds)} ms a step alone",
     ]
     return (f"{measured.model}: " if measured.model else "") + ", ".join(parts)
 
 
 def select_rows(plan: PlanResult) -> list[Prediction]:
     """Select the rows to print: the recommendation, All-Reduce, and the best of each other topology."""
-    from hf_decentral.timing.planning import best
+    from hf_decentral.timing.planning import pick_best
 
     always = [(plan.recommendation.topology, plan.recommendation.codec), ("allreduce", "plain")]
     others = [row for row in plan.rows if (row.topology, row.codec) not in always]
     names = dict.fromkeys(row.topology for row in others)
-    first = [best([row for row in others if row.topology == name]) for name in names]
+    first = [pick_best([row for row in others if row.topology == name]) for name in names]
     first.sort(key=lambda row: (row.topology != "allreduce", bool(row.mark)))
     rows = [row for row in plan.rows if (row.topology, row.codec) in always]
     return sorted((rows + first)[:MAX_ROWS], key=lambda row: row.same_loss_seconds)
@@ -50,14 +50,14 @@ def select_rows(plan: PlanResult) -> list[Prediction]:
 
 def list_notes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
     """Return the lines below the table: warnings, omitted configurations and notes."""
-    from hf_decentral.timing.planning import called
+    from hf_decentral.timing.planning import format_title
 
     rows = select_rows(plan)
     hidden = len(plan.rows) - len(rows)
     return [
         *_suggest_int4(plan),
         *_describe_break_even(plan),
-        *(f"{called(row)}: {row.mark}" for row in rows if row.mark),
+        *(f"{format_title(row)}: {row.mark}" for row in rows if row.mark),
         *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
         *(f"note: {note}" for note in notes),
         *([f"note: {hidden} more configurations are in the file of --json"] if hidden else []),
@@ -79,7 +79,7 @@ def _suggest_int4(plan: PlanResult) -> list[str]:
 
 def _describe_break_even(plan: PlanResult) -> list[str]:
     """State the step ratio up to which gossip is recommended, and the source of the default ratio."""
-    from hf_decentral.timing.prices import CONDITIONS, GOSSIP, PRICES
+    from hf_decentral.timing.prices import GOSSIP, MEASURED_ON, STEP_RATIOS
 
     if plan.gossip_break_even is not None:
         flip = f"gossip is the advice if it needs at most x {plan.gossip_break_even:.2f} steps"
@@ -87,7 +87,9 @@ def _describe_break_even(plan: PlanResult) -> list[str]:
         flip = "gossip is not the advice even at x 1 steps"
     else:
         return []
-    return [f"{flip}. The default, x {PRICES[GOSSIP].steps:g}, is from {CONDITIONS}; --prices sets your own"]
+    return [
+        f"{flip}. The default, x {STEP_RATIOS[GOSSIP].steps:g}, is from {MEASURED_ON}; --prices sets your own"
+    ]
 
 
 def format_milliseconds(seconds: float) -> str:
@@ -95,19 +97,21 @@ def format_milliseconds(seconds: float) -> str:
     return format_number(1e3 * seconds)
 
 
-def plot_scaling(measured: Measured, points: Sequence[Point], path: Path) -> None:
+def plot_scaling(measured: Measured, points: Sequence[ScalingPoint], path: Path) -> None:
     """Plot step time and efficiency against the number of workers, one curve per configuration.
 
     Raises:
         SettingsError: matplotlib is not installed, or the file cannot be written.
     """
-    from hf_decentral.timing.planning import called
+    from hf_decentral.timing.planning import format_title
 
     figure = pictures.figure(10, 4.5)
     left, right = figure.subplots(1, 2)
-    labels = {f"{point.topology}+{point.codec}".removesuffix("+plain"): called(point) for point in points}
-    for number, (method, colour) in enumerate(pictures.colours(labels).items()):
-        own = [point for point in points if called(point) == labels[method]]
+    labels = {
+        f"{point.topology}+{point.codec}".removesuffix("+plain"): format_title(point) for point in points
+    }
+    for number, (method, colour) in enumerate(pictures.assign_colours(labels).items()):
+        own = [point for point in points if format_title(point) == labels[method]]
         workers = [point.workers for point in own]
         style = {"marker": "osv^D<>"[number % 7], "markersize": 4, "color": colour, "label": labels[method]}
         left.plot(workers, [1e3 * point.step_seconds for point in own], **style)

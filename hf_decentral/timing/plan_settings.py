@@ -19,7 +19,7 @@ from hf_decentral.config.flag_values import (
     parse_worker_values,
 )
 from hf_decentral.config.options import option
-from hf_decentral.errors import SettingsError, missing_flag
+from hf_decentral.errors import SettingsError, missing_flag_error
 from hf_decentral.timing import units
 from hf_decentral.timing.units import DTYPES, MODELS
 
@@ -91,7 +91,7 @@ class PlanSettings:
         ):
             value = getattr(self, name)
             if value is not None:
-                units.within(f"--{name.replace('_', '-')}", value, least, most, unit, question)
+                units.check_range(f"--{name.replace('_', '-')}", value, least, most, unit, question)
         if self.write is not None and self.write.is_file() and not self.force:
             raise SettingsError(
                 f"{str(self.write)!r} already exists",
@@ -107,20 +107,22 @@ class PlanSettings:
         Raises:
             SettingsError: the cluster file or a value is invalid, or a required flag is missing.
         """
-        from hf_decentral.timing.assumed import Figures, assumed, instead
-        from hf_decentral.timing.candidates import dtype_of
-        from hf_decentral.timing.measured import read
+        from hf_decentral.timing.assumed import Figures, assume_cluster, override_figures
+        from hf_decentral.timing.candidates import get_parameter_dtype
+        from hf_decentral.timing.measured import read_cluster_file
 
-        known = None if self.cluster is None else read(self.cluster)
+        known = None if self.cluster is None else read_cluster_file(self.cluster)
         size = self._count_parameter_bytes(
-            "float32" if known is None else str(dtype_of(known)).removeprefix("torch.")
+            "float32" if known is None else str(get_parameter_dtype(known)).removeprefix("torch.")
         )
         figures = Figures(
             parameter_bytes=size,
             hosts=self.hosts,
             workers_per_host=self.workers_per_host,
-            link=None if self.link is None else units.link("--link", self.link),
-            intra_link=None if self.intra_link is None else units.link("--intra-link", self.intra_link),
+            link=None if self.link is None else units.normalize_rate("--link", self.link),
+            intra_link=None
+            if self.intra_link is None
+            else units.normalize_rate("--intra-link", self.intra_link),
             latency=self.latency if self.latency_us is None else self.latency_us / 1e6,
             step_seconds=self._resolve_step_seconds(
                 size or (0.0 if known is None else known.work.parameter_bytes)
@@ -130,9 +132,9 @@ class PlanSettings:
             dtype=self.dtype,
         )
         if known is not None:
-            return instead(known, figures, "--model" if self.model else "--params")
+            return override_figures(known, figures, "--model" if self.model else "--params")
         note = "nothing was measured; `hf-decentral calibrate` narrows the uncertainty"
-        return assumed(figures, self.model or f"{self.params} parameters"), [note]
+        return assume_cluster(figures, self.model or f"{self.params} parameters"), [note]
 
     def _resolve_step_seconds(self, parameter_bytes: float) -> float | None:
         """Return the given step time in seconds; reject one that is implausible for the model's size."""
@@ -146,7 +148,7 @@ class PlanSettings:
         elif seconds > most:
             question = f"are these milliseconds? Did you mean --step-seconds {seconds / 1e3:g}?"
         read = f", with {parameter_bytes / 1e6:,.4g} MB of parameters to be read" if least > 1e-3 else ""
-        return units.within("--step-seconds", seconds, least, most, f"seconds{read}", question)
+        return units.check_range("--step-seconds", seconds, least, most, f"seconds{read}", question)
 
     def _count_parameter_bytes(self, dtype: str) -> float | None:
         """Return the size of the parameters in ``--dtype``, or in ``dtype`` if that flag was not given."""
@@ -156,11 +158,15 @@ class PlanSettings:
             )
         if self.model is None and self.params is None:
             if self.dtype is not None:
-                raise missing_flag("--model or --params", "to compute the parameters' size in --dtype")
+                raise missing_flag_error("--model or --params", "to compute the parameters' size in --dtype")
             return None
-        from hf_decentral.timing.assumed import parameters
+        from hf_decentral.timing.assumed import get_parameter_count
 
-        count = float(parameters(self.model)) if self.model else units.count("--params", self.params or "")
+        count = (
+            float(get_parameter_count(self.model))
+            if self.model
+            else units.parse_parameter_count("--params", self.params or "")
+        )
         return count * DTYPES[self.dtype or dtype]
 
     def parse_list_flag(self, name: str) -> list[str] | None:

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, describe_format, for_gossip
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.errors import missing_flag, out_of_range
+from hf_decentral.errors import missing_flag_error, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
-from hf_decentral.timing.assumed import MAX_WORKERS, check_equal_hosts, per_host, with_layout
+from hf_decentral.timing.assumed import MAX_WORKERS, check_equal_hosts, count_workers_per_host, with_layout
 from hf_decentral.timing.candidates import Candidate, list_candidates
 from hf_decentral.timing.measured import Measured
 from hf_decentral.timing.predict import (
@@ -29,7 +29,7 @@ from hf_decentral.timing.predict import (
 from hf_decentral.timing.prices import GOSSIP, get_step_ratio, validate_step_ratios
 from hf_decentral.timing.units import bits_per_second, format_number
 
-WORTH = 1.03
+TIE_RATIO = 1.03
 """Rows that need less than 3 % more time to the same loss than the fastest count as equally fast."""
 
 
@@ -50,14 +50,14 @@ class Recommendation:
     speedup_over_allreduce: float
 
 
-def best(rows: Sequence[Prediction]) -> Prediction:
+def pick_best(rows: Sequence[Prediction]) -> Prediction:
     """Return the row that reaches the loss soonest. Rows with a warning count only if all have one.
 
     Ties go to All-Reduce, then to no compression, then to faster mixing, then to fewer bytes. A
     gradient-only format wins only if formats with more bits are slower.
     """
     good = [row for row in rows if not row.mark] or rows
-    limit = WORTH * min(row.same_loss_seconds for row in good)
+    limit = TIE_RATIO * min(row.same_loss_seconds for row in good)
 
     def preference(row: Prediction) -> tuple[bool, bool, int, float, float, float]:
         rounds = math.inf if row.rounds_to_consensus is None else row.rounds_to_consensus
@@ -67,7 +67,7 @@ def best(rows: Sequence[Prediction]) -> Prediction:
     return min((row for row in good if row.same_loss_seconds <= limit), key=preference)
 
 
-def called(row: Prediction | Point | Recommendation) -> str:
+def format_title(row: Prediction | ScalingPoint | Recommendation) -> str:
     """Return a readable name such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
     if row.topology == ALLREDUCE:
         return describe_format(row.codec)
@@ -113,15 +113,15 @@ def plan(
     """Predict when All-Reduce and decentralized configurations reach the same loss, and recommend one.
 
     Args:
-        measured: from a file (:func:`hf_decentral.timing.measured.read`) or
-            from nominal figures (:func:`hf_decentral.timing.assumed.assumed`).
+        measured: from a file (:func:`hf_decentral.timing.measured.read_cluster_file`) or
+            from nominal figures (:func:`hf_decentral.timing.assumed.assume_cluster`).
         topologies: compare these with All-Reduce; None: the default ones.
         averagings: compare these averaging methods only; None: all formats and the measured codecs.
         steps: the length of the run, to predict its hours.
         global_batch: samples of a step over all workers, for the throughput.
         price: money per worker and hour, to predict the cost.
         prices: step ratios by name, such as ``{"gossip": 1.1}``: the steps to All-Reduce's loss, relative
-            to All-Reduce. They override :data:`hf_decentral.timing.prices.PRICES`.
+            to All-Reduce. They override :data:`hf_decentral.timing.prices.STEP_RATIOS`.
 
     Raises:
         SettingsError: a name that does not exist, or a number out of range.
@@ -174,7 +174,7 @@ def choose(
     among = [row for row in rows if row.topology != ALLREDUCE] + (reduced if allreduce else [])
     if not among:
         return Recommendation("complete", PLAIN, "there is nothing to choose from", 1.0)
-    row = best(among)
+    row = pick_best(among)
     limits = {
         "compute": "nearly all of it is compute",
         "wire": f"communication adds {format_number(1000 * row.wire_seconds)} ms",
@@ -185,9 +185,9 @@ def choose(
         f"{_format_step_time(row)} a step, {row.speedup_over_allreduce:.2f} times as fast as All-Reduce "
         f"to the same loss; {reason}; All-Reduce would take {_format_step_time(rows[0])}"
     )
-    first = best(among + reduced)
+    first = pick_best(among + reduced)
     if not allreduce and first.topology == ALLREDUCE:
-        why += f". {called(first)} is better here: launch with {format_launch_flags(first)} next time"
+        why += f". {format_title(first)} is better here: launch with {format_launch_flags(first)} next time"
     return _recommend(row, why)
 
 
@@ -234,9 +234,9 @@ def _make_recommendation(
         return _recommend(baseline, "one worker has nobody to average with: train without this package")
     reason, passed_over = _explain_no_gain(others), ""
     reduced = [row for row in rows if row.topology == ALLREDUCE]
-    chain = [best(rows), best(reduced)]  # each must beat the next one, whatever the uncertainty
+    chain = [pick_best(rows), pick_best(reduced)]  # each must beat the next one, whatever the uncertainty
     if chain[-1].codec in GRADIENT_ONLY:
-        chain.append(best([row for row in reduced if row.codec not in GRADIENT_ONLY]))
+        chain.append(pick_best([row for row in reduced if row.codec not in GRADIENT_ONLY]))
     for row, kept in pairwise(dict.fromkeys((*chain, baseline))):
         ratio, speedup = row.steps_to_same_loss / kept.steps_to_same_loss, row.speedup_over_allreduce
         times = zip(bounds(rows.index(kept)), bounds(rows.index(row)), strict=True)
@@ -244,20 +244,20 @@ def _make_recommendation(
         if worst >= 1:
             more = "" if ratio == 1 else f", and {row.steps_to_same_loss:.3g} times as many steps"
             if kept is not baseline:
-                more += f". {called(kept)} would be {kept.speedup_over_allreduce:.2f} times as fast"
+                more += f". {format_title(kept)} would be {kept.speedup_over_allreduce:.2f} times as fast"
             return _recommend(
                 row,
-                f"{called(row)} ({format_launch_flags(row)}) "
+                f"{format_title(row)} ({format_launch_flags(row)}) "
                 f"reaches the same loss {speedup:.2f} times as fast as All-Reduce: {_format_step_time(row)} "
                 f"a step instead of {_format_step_time(baseline)}{more}{passed_over}",
             )
         reason = (
-            f"{called(row)} should gain {100 * (speedup - 1):.0f} % to the same loss, but these "
+            f"{format_title(row)} should gain {100 * (speedup - 1):.0f} % to the same loss, but these "
             f"figures are so uncertain that it may also lose {100 * (1 - worst):.0f} %; calibrate to find out"
         )
         passed_over += (
-            f". {called(row)} may be faster ({speedup:.2f} times), but within the uncertainty of these "
-            f"figures it may also be slower than {called(kept)}"
+            f". {format_title(row)} may be faster ({speedup:.2f} times), but within the uncertainty of these "
+            f"figures it may also be slower than {format_title(kept)}"
         )
     return _recommend(baseline, f"stay with All-Reduce ({format_launch_flags(baseline)}): {reason}")
 
@@ -268,17 +268,17 @@ def _explain_no_gain(others: Sequence[Prediction]) -> str:
         return "there is nothing else to compare it with"
     row = min(others, key=lambda row: (bool(row.mark), row.same_loss_seconds))
     if row.mark:
-        return f"every alternative is likely to train badly (the best, {called(row)}: {row.mark})"
+        return f"every alternative is likely to train badly (the best, {format_title(row)}: {row.mark})"
     percent = 100 * (row.speedup_over_allreduce - 1)
     gain = f"gains only {percent:.0f} %" if percent >= 0.5 else "gains nothing"
-    return f"the best other configuration, {called(row)}, {gain}"
+    return f"the best other configuration, {format_title(row)}, {gain}"
 
 
 SCALING_TOPOLOGIES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
 _SCALING_FORMATS = (for_gossip(GRADIENT_ONLY[-1]), GRADIENT_ONLY[-1])  # the coarsest of gossip, and of all
 
 
-class Point(NamedTuple):
+class ScalingPoint(NamedTuple):
     """The predicted step time of a configuration at one number of workers.
 
     Attributes:
@@ -296,12 +296,12 @@ class Point(NamedTuple):
     efficiency: float
 
 
-def scaling(
+def predict_scaling(
     measured: Measured,
     topologies: Sequence[str] | None = None,
     averagings: Sequence[str] | None = None,
     most: int = MAX_WORKERS,
-) -> list[Point]:
+) -> list[ScalingPoint]:
     """Predict step times on 1, 2, 4, ... hosts, each with as many workers as the first measured host.
 
     Links and compute times stay the same, as on a network without oversubscription.
@@ -316,10 +316,10 @@ def scaling(
     Raises:
         SettingsError: a name that does not exist, or an unknown rate between hosts.
     """
-    sizes = per_host(measured)
+    sizes = count_workers_per_host(measured)
     if len(sizes) == 1 and bits_per_second(measured.cluster.link) is None:
-        raise missing_flag("--link with a rate", "for step times on more than one host")
-    alone = measured.cluster.law.mean + measured.work.local_seconds
+        raise missing_flag_error("--link with a rate", "for step times on more than one host")
+    alone = measured.cluster.distribution.mean + measured.work.local_seconds
     points, hosts = [], 1
     while hosts * sizes[0] <= most:
         grown = with_layout(measured, hosts, sizes[0])
@@ -328,7 +328,9 @@ def scaling(
             compared[1:1] = [Candidate(ALLREDUCE, name) for name in _SCALING_FORMATS]
         for candidate in compared if grown.workers > 1 else ():
             step = predict_step_time(grown, candidate)
-            points.append(Point(candidate.topology, candidate.averaging, grown.workers, step, alone / step))
+            points.append(
+                ScalingPoint(candidate.topology, candidate.averaging, grown.workers, step, alone / step)
+            )
         hosts *= 2
     return points
 
@@ -361,9 +363,12 @@ main_process_port: 0          # any free port"""
 _DEFAULT_PRECISION_LINE = "mixed_precision: 'no'         # or 'bf16', 'fp16': as your script needs"
 
 
-def launch_command(measured: Measured, file: Path) -> str:
-    """Return the command that trains with a :func:`launch_file`, and what the user must fill in."""
-    command, hosts = f"accelerate launch --config_file {shlex.quote(str(file))}", len(per_host(measured))
+def format_launch_command(measured: Measured, file: Path) -> str:
+    """Return the command that trains with a :func:`format_launch_file`, and what the user must fill in."""
+    command, hosts = (
+        f"accelerate launch --config_file {shlex.quote(str(file))}",
+        len(count_workers_per_host(measured)),
+    )
     if hosts == 1:
         return f"{command} train.py  # your script"
     return (
@@ -372,13 +377,13 @@ def launch_command(measured: Measured, file: Path) -> str:
     )
 
 
-def launch_file(measured: Measured, advice: Recommendation) -> str:
+def format_launch_file(measured: Measured, advice: Recommendation) -> str:
     """Return the text of an ``accelerate launch`` config file for the recommended configuration.
 
     Raises:
         SettingsError: hosts have unequal numbers of workers.
     """
-    sizes = per_host(measured)
+    sizes = count_workers_per_host(measured)
     check_equal_hosts(sizes)
     several, known = len(sizes) > 1, measured.about.get("mixed_precision")
     settings = {"topology": f"'{advice.topology}'" if "(" in advice.topology else advice.topology}
@@ -389,7 +394,7 @@ def launch_file(measured: Measured, advice: Recommendation) -> str:
         settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"
     text = _LAUNCH_TEMPLATE.format(
         machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
-        advice=called(advice),
+        advice=format_title(advice),
         why="\n".join(
             wrap(advice.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
         ),

@@ -13,23 +13,23 @@ import torch
 
 from hf_decentral.codecs.formats import PLAIN, QUANTIZED
 from hf_decentral.codecs.tiles import choose_chunk_size
-from hf_decentral.engine.bucket import MOST
-from hf_decentral.timing.assumed import per_host
+from hf_decentral.engine.bucket import MAX_BUCKETS
+from hf_decentral.timing.assumed import count_workers_per_host
 from hf_decentral.timing.candidates import (
     Candidate,
-    dtype_of,
     estimate_averaging_cost,
     estimate_quantizer_cost,
+    get_parameter_dtype,
     measure_payload,
 )
 from hf_decentral.timing.codec_costs import BUCKET_BYTES
-from hf_decentral.timing.iteration import DDP_BUCKET, MIB, Method, Timing, simulate_timing, step_seconds
+from hf_decentral.timing.iteration import DDP_BUCKET, MIB, Method, Timing, simulate_step_time, simulate_timing
 from hf_decentral.timing.measured import CompressionCost, Measured
 from hf_decentral.timing.prices import get_step_ratio
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.spectrum import as_operator, measure_mixing, spectral_radius
-from hf_decentral.transport.combine import HALF
+from hf_decentral.transport.combine import HALF_DTYPES
 
 MAX_DRIFT = 10.0
 """The drift above which a configuration gets a warning; see :func:`explain_poor_mixing`."""
@@ -155,7 +155,7 @@ def _assess_mixing(measured: Measured, candidate: Candidate) -> tuple[Mixing, st
     if candidate.rounds is None:  # All-Reduce keeps the workers identical
         return Mixing(0, 1.0), ""
     plain = candidate.averaging == PLAIN
-    left = 0.0 if plain else measure_payload(candidate.averaging, dtype_of(measured)).remaining
+    left = 0.0 if plain else measure_payload(candidate.averaging, get_parameter_dtype(measured)).remaining
     return compute_mixing(candidate.rounds, measured.hosts), explain_poor_mixing(
         candidate.rounds, measured.hosts, left
     )
@@ -163,7 +163,7 @@ def _assess_mixing(measured: Measured, candidate: Candidate) -> tuple[Mixing, st
 
 def predict_step_time(measured: Measured, candidate: Candidate) -> float:
     """Return a candidate's predicted step time in seconds."""
-    return step_seconds(
+    return simulate_step_time(
         _with_sent_bytes(measured, candidate), build_method(measured, candidate), _choose_step_count(measured)
     )[0]
 
@@ -196,36 +196,42 @@ def build_method(measured: Measured, candidate: Candidate) -> Method:
     cost = None if plain else estimate_averaging_cost(measured, candidate.averaging)
     if candidate.rounds is None:
         return _build_ddp_method(measured) if cost is None else Method(coding=cost, bucket_bytes=BUCKET_BYTES)
-    size = max(BUCKET_BYTES, measured.work.parameter_bytes / MOST)
+    size = max(BUCKET_BYTES, measured.work.parameter_bytes / MAX_BUCKETS)
     return Method(candidate.rounds, cost, size, candidate.order, candidate.late_by)
 
 
 def _build_quantized_method(measured: Measured, fmt: str) -> Method:
     """Return the method for a quantized All-Reduce; the workers of equal hosts share the encoding."""
-    once, sizes = estimate_quantizer_cost(measured, fmt), per_host(measured)
+    once, sizes = estimate_quantizer_cost(measured, fmt), count_workers_per_host(measured)
     inside = sizes[0] if len(set(sizes)) == 1 else 1
     # A worker decodes all sums, and the other hosts' gradients for its own shard.
     decoded = 1 + 1 / inside - 1 / measured.workers
     cost = CompressionCost(once.payload, once.before_seconds / inside, decoded * once.after_seconds)
-    width = dtype_of(measured).itemsize
+    width = get_parameter_dtype(measured).itemsize
     chunk_bytes = width * choose_chunk_size(round(measured.work.parameter_bytes / width))
     return Method(coding=cost, bucket_bytes=chunk_bytes, owned=True)
 
 
 def _build_ddp_method(measured: Measured) -> Method:
     """Return the method for plain DDP, with 1 MiB buckets if those beat the default."""
-    even = replace(measured.cluster, compute=f"{measured.cluster.law.mean:.12g}", correlation=0.0)
+    even = replace(measured.cluster, compute=f"{measured.cluster.distribution.mean:.12g}", correlation=0.0)
     methods = Method(), Method(bucket_bytes=MIB)
-    usual, small = (step_seconds(replace(measured, cluster=even), simulated, 3)[0] for simulated in methods)
+    usual, small = (
+        simulate_step_time(replace(measured, cluster=even), simulated, 3)[0] for simulated in methods
+    )
     return methods[usual > _MIN_BUCKET_GAIN * small]
 
 
 def _with_sent_bytes(measured: Measured, candidate: Candidate) -> Measured:
     """Return the cluster with the bytes scaled up, for a method that sends extra vectors or a wider dtype."""
     if candidate.averaging == PLAIN:
-        share = 1.0 if candidate.rounds is None else get_upcast_factor(candidate.rounds, dtype_of(measured))
+        share = (
+            1.0
+            if candidate.rounds is None
+            else get_upcast_factor(candidate.rounds, get_parameter_dtype(measured))
+        )
     elif candidate.rounds is not None and estimate_averaging_cost(measured, candidate.averaging) is None:
-        share = measure_payload(candidate.averaging, dtype_of(measured)).share
+        share = measure_payload(candidate.averaging, get_parameter_dtype(measured)).share
     else:
         return measured
     work = measured.work
@@ -237,7 +243,7 @@ def _with_sent_bytes(measured: Measured, candidate: Candidate) -> Measured:
 
 def get_upcast_factor(topology: Topology, dtype: torch.dtype) -> float:
     """Return the factor by which half-precision traffic grows, since collectives sum it in float32."""
-    if dtype not in HALF or topology.period is None:
+    if dtype not in HALF_DTYPES or topology.period is None:
         return 1.0
     shards = find_sharded_rounds(topology)
     active = [round for round in topology.rounds() if not round.idle]

@@ -20,11 +20,11 @@ from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unkn
 from hf_decentral.files import read_config
 
 GOSSIP = "gossip"
-CONDITIONS = "2,000 steps of a 1 M GPT-2"
-"""The runs behind :data:`PRICES`; other models and run lengths have other ratios."""
+MEASURED_ON = "2,000 steps of a 1 M GPT-2"
+"""The runs behind :data:`STEP_RATIOS`; other models and run lengths have other ratios."""
 
 
-PRICES: Mapping[str, StepRatio] = {
+STEP_RATIOS: Mapping[str, StepRatio] = {
     ALLREDUCE: FORMATS[PLAIN].step_ratio,
     **{f"{ALLREDUCE}+{name}": FORMATS[name].step_ratio for name in QUANTIZED},
     GOSSIP: StepRatio(
@@ -42,14 +42,14 @@ def get_step_ratio(topology: str, averaging: str, prices: Mapping[str, float] | 
     Args:
         topology: its name, or ``"allreduce"``.
         averaging: the averaging method.
-        prices: the user's validated ratios, which override :data:`PRICES`. In both, the most specific
+        prices: the user's validated ratios, which override :data:`STEP_RATIOS`. In both, the most specific
             name wins: ``"aer+int4"``, ``"aer"``, ``"gossip+int4"``, ``"gossip"``.
     """
     if (topology, averaging) == (ALLREDUCE, PLAIN):
         return 1.0
     kinds = topology, topology.partition("(")[0], ALLREDUCE if topology == ALLREDUCE else GOSSIP
     names = [_strip_whitespace(name) for kind in kinds for name in (f"{kind}+{averaging}", kind)]
-    defaults = {name: ratio.steps for name, ratio in PRICES.items()}
+    defaults = {name: ratio.steps for name, ratio in STEP_RATIOS.items()}
     return next(table[name] for table in (prices or {}, defaults) for name in names if name in table)
 
 
@@ -64,7 +64,7 @@ def validate_step_ratios(prices: Mapping[str, Any]) -> dict[str, float]:
         if "(" in kind:
             with suppress(TopologyError):  # only the syntax can be checked: the number of workers is unknown
                 topologies.build(kind, 1)
-        elif kind not in (known := [*PRICES, *topologies.names()]):
+        elif kind not in (known := [*STEP_RATIOS, *topologies.names()]):
             raise unknown_name("step ratio", name, known)
         if plus and not (kind == ALLREDUCE and averaging in GRADIENT_ONLY):
             check_for_gossip(averaging, f"in the step ratio of {name}")
@@ -75,7 +75,7 @@ def validate_step_ratios(prices: Mapping[str, Any]) -> dict[str, float]:
     return {_strip_whitespace(name): float(steps) for name, steps in prices.items()}
 
 
-def read(path: Path) -> dict[str, float]:
+def read_step_ratios(path: Path) -> dict[str, float]:
     """Read and validate the user's step ratios from a YAML or JSON file.
 
     Raises:

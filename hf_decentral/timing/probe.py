@@ -29,7 +29,7 @@ from hf_decentral.timing.measured import (
     summarize_repeats,
 )
 from hf_decentral.topology.base import group_by_host
-from hf_decentral.transport.lost import Notes, describe_cause, is_connection_error
+from hf_decentral.transport.lost import StatusNotes, describe_cause, is_connection_error
 from hf_decentral.transport.processes import get_backend, get_comm_device
 from hf_decentral.transport.stopwatch import read_clock
 
@@ -405,4 +405,4 @@ def translate_connection_errors() -> Iterator[None]:
             raise
         me = dist.get_rank()
         others = [worker for worker in range(dist.get_world_size()) if worker != me]
-        raise Notes(me, "probe").explain(others, -1, describe_cause(error)) from error
+        raise StatusNotes(me, "probe").explain(others, -1, describe_cause(error)) from error

@@ -63,7 +63,7 @@ def serialize_rate(bits: float | None) -> str:
     return "none" if bits is None or math.isinf(bits) else f"{bits / 1e6:.6f}mbit"
 
 
-def link(flag: str, text: str) -> str:
+def normalize_rate(flag: str, text: str) -> str:
     """Validate a rate that the user typed, and return it in the form that :func:`bits_per_second` parses.
 
     Args:
@@ -103,12 +103,12 @@ def format_number(value: float) -> str:
     return f"{value:,.4g}" if value < 1000 else f"{value:,.0f}"
 
 
-def shown_link(text: str) -> str:
+def format_link_rate(text: str) -> str:
     """Reformat a cluster's stored link rate for display."""
     return format_rate(bits_per_second(text))
 
 
-def count(flag: str, text: str) -> float:
+def parse_parameter_count(flag: str, text: str) -> float:
     """Parse a parameter count such as ``124M``, ``1.5B`` or ``124_439_808``."""
     match = _COUNT.fullmatch(text.strip())
     value = float(re.sub("[_,]", "", match[1])) * _SCALES[match[2].lower()] if match else 0.0
@@ -121,7 +121,7 @@ def count(flag: str, text: str) -> float:
     return value
 
 
-def within(flag: str, value: float, least: float, most: float, unit: str, question: str) -> float:
+def check_range(flag: str, value: float, least: float, most: float, unit: str, question: str) -> float:
     """Return ``value`` if it is between ``least`` and ``most``; otherwise raise a :class:`SettingsError`."""
     if not least <= value <= most:  # also refuses NaN
         raise out_of_range(flag, value, f"{least:g} to {most:,.6g} {unit}".rstrip(), question)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import later
+from hf_decentral._later import make_lazy_getattr
 from hf_decentral.errors import TopologyError
 from hf_decentral.names import Row, Table, import_object
 from hf_decentral.rounds import Round
@@ -37,7 +37,7 @@ class _Package(ModuleType):
 
 
 sys.modules[__name__].__class__ = _Package
-__getattr__ = later(__name__, _LAZY)
+__getattr__ = make_lazy_getattr(__name__, _LAZY)
 
 
 @dataclass(frozen=True)

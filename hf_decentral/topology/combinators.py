@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import lru_cache
 from math import gcd, inf
 
-from hf_decentral.errors import SettingsError, nobody_left, out_of_range
+from hf_decentral.errors import SettingsError, no_workers_left_error, out_of_range
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology, compose_rounds
 
@@ -168,7 +168,7 @@ def without(dead: Iterable[int], topology: Topology) -> Topology:
         advice = "workers are numbered from 0"
         raise out_of_range("dead", sorted(gone), f"workers of 0 to {workers - 1}", advice)
     if len(gone) == workers:
-        raise nobody_left(workers)
+        raise no_workers_left_error(workers)
     return Topology(
         f"without({sorted(gone)}, {topology.name})",
         workers,

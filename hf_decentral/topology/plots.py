@@ -79,7 +79,7 @@ def plot_speeds(rows: Sequence[dict[str, Any]], path: Path) -> None:
     """Plot rounds against workers on log axes; topologies that reach the exact mean are dashed."""
     figure = pictures.figure(8, 5)
     axes = figure.subplots()
-    colours = pictures.colours(row["topology"] for row in rows)
+    colours = pictures.assign_colours(row["topology"] for row in rows)
     for number, (name, cells) in enumerate(itertools.groupby(rows, lambda row: row["topology"])):
         own = [row for row in cells if row["rounds"]]
         exact = bool(own) and all(row["exact_after"] is not None for row in own)

@@ -9,7 +9,7 @@ from hf_decentral.errors import SettingsError, TopologyError, get_expectation
 from hf_decentral.rounds import Round
 from hf_decentral.topology import build
 from hf_decentral.topology.base import Hosts, Topology
-from hf_decentral.topology.spectrum import MOST_ROUNDS, Spectrum, measure_contraction, measure_mixing
+from hf_decentral.topology.spectrum import MAX_ROUNDS, Spectrum, measure_contraction, measure_mixing
 from hf_decentral.topology.traffic import count_mean_sent
 
 MAX_SPECTRUM_WORKERS = 128  # the spectrum of larger matrices takes minutes
@@ -91,5 +91,5 @@ def measure_speed(topology: str, workers: int) -> dict[str, Any]:
     return {
         **cell,
         **asdict(result),
-        "reason": f"more than {MOST_ROUNDS:,} rounds" if result.rounds is None else None,
+        "reason": f"more than {MAX_ROUNDS:,} rounds" if result.rounds is None else None,
     }

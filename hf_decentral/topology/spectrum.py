@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 _SAMPLES, _DRAWS = 4, 5
-MOST_ROUNDS, _QUICK_ROUNDS = 20_000, 1_000
+MAX_ROUNDS, _QUICK_ROUNDS = 20_000, 1_000
 _EXACT = 1e-12  # relative differences below this are rounding error
 _SIGNIFICANT = 1e-6  # only a drop from above this to rounding error, in one round, counts as exact
 _DOUBLINGS = 40  # squarings in Gelfand's formula; enough for the root of the norm to converge
@@ -141,7 +141,7 @@ class MixingSpeed:
     how: str = "run"
 
 
-def measure_mixing(topology: Topology, factor: float = 1e6, most: int = MOST_ROUNDS) -> MixingSpeed:
+def measure_mixing(topology: Topology, factor: float = 1e6, most: int = MAX_ROUNDS) -> MixingSpeed:
     """Count the rounds until the consensus distance of random values is ``factor`` times smaller.
 
     The rounds are applied to ``[W, 4]`` normal samples, at a cost proportional to their nonzero weights. If

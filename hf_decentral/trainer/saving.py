@@ -189,7 +189,7 @@ def read_full_weights(folder: Path) -> State:
     return {name: tensor for file in files for name, tensor in load_file(file).items()}
 
 
-def checkpoints(output: Path) -> dict[int, Path]:
+def list_checkpoints(output: Path) -> dict[int, Path]:
     """Return a Trainer's checkpoint folders by step, oldest first, including incomplete ones."""
     return CheckpointDir(output, TRAINER_PREFIX).list_all()
 

@@ -220,7 +220,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
         """Count a step's items through our gather, which has a deadline and avoids a ring of all ranks."""
         if self._is_stock:
-            with self.plugin.handler.timing_waits():
+            with self.plugin.handler.time_waits():
                 return super()._get_num_items_in_batch(batch_samples, device)
         gather, stock_gather = self._make_gather("the next batches of the data"), self.accelerator.gather
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import later
+from hf_decentral._later import make_lazy_getattr
 from hf_decentral.transport.exchange import Pending
 from hf_decentral.transport.processes import Processes, find_hosts
 from hf_decentral.transport.wire import Send, Transport
@@ -14,4 +14,4 @@ if TYPE_CHECKING:
 
 __all__ = ["Memory", "Pending", "Processes", "Send", "Transport", "find_hosts"]
 
-__getattr__ = later(__name__, {"Memory": "memory"})  # for the simulator and for a single worker
+__getattr__ = make_lazy_getattr(__name__, {"Memory": "memory"})  # for the simulator and for a single worker

@@ -17,7 +17,7 @@ _Jobs = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]
 _CLOSE_SECONDS = 1.0
 
 
-class Background:
+class BackgroundThread:
     """A thread that runs jobs in order.
 
     It is a daemon, so that a process that ends with an error does not stay until a wait's deadline.
@@ -71,7 +71,7 @@ def _get_stream(device: int, lane: int | None) -> torch.cuda.Stream:
     return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
 
-def side_stream(device: torch.device) -> torch.cuda.Stream:
+def get_side_stream(device: torch.device) -> torch.cuda.Stream:
     """Return the stream on which a GPU exchanges with the hosts of a lighthouse."""
     return _get_stream(device.index or 0, 0)
 

@@ -21,10 +21,10 @@ from torch import Tensor
 
 from hf_decentral.errors import PeerLost
 from hf_decentral.topology.base import Hosts, group_by_host
-from hf_decentral.transport.background import Background, on_stream
+from hf_decentral.transport.background import BackgroundThread, on_stream
 from hf_decentral.transport.exchange import Waiter
 from hf_decentral.transport.layout import ShardLayout, destroy_group, new_own_group
-from hf_decentral.transport.lost import Notes
+from hf_decentral.transport.lost import StatusNotes
 
 _serial = count()
 
@@ -90,7 +90,7 @@ class Pipeline:
         self.partners = peers
         axes = [groups[hop] for hop in (Hop.SCATTER, Hop.SCATTER_INSIDE) if hop in groups]
         self.position = Position(*(number for group in axes for number in (group.rank(), group.size())))
-        self._threads = [Background() for _ in range(2 * len(axes) + 1)]
+        self._threads = [BackgroundThread() for _ in range(2 * len(axes) + 1)]
         self._pending: list[Callable[[], object]] = []
         self._sent = dict.fromkeys(Hop, 0)  # by hop, since each is started by another thread
         self._lost: PeerLost | None = None
@@ -111,7 +111,7 @@ class Pipeline:
             }
         if len(layout.ranks) > 1:
             groups[Hop.GATHER_SHARDS] = new_own_group(layout.workers, timeout)
-        notes = Notes(me, f"gradients{next(_serial)}.{layout.shard}")
+        notes = StatusNotes(me, f"gradients{next(_serial)}.{layout.shard}")
         seconds = (timeout or dist.constants.default_pg_timeout).total_seconds()
         waiter = Waiter(notes, seconds, timed=False)  # the groups have the deadline
         pipeline = cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me))

@@ -18,7 +18,7 @@ from torch import Tensor
 from hf_decentral.codecs.base import Codec
 from hf_decentral.transport.wire import Send
 
-HALF = (torch.float16, torch.bfloat16)
+HALF_DTYPES = (torch.float16, torch.bfloat16)
 _CHUNK = 1 << 18  # elements; two float32 chunks of this size stay in a processor's second-level cache
 
 
@@ -37,7 +37,7 @@ class Combiner:
                 scratch space, and are overwritten.
             out: ``[P]``, either one of the terms or other memory.
         """
-        if out.dtype in HALF:
+        if out.dtype in HALF_DTYPES:
             return (self._sum_in_float32_chunks if out.is_cpu else self._sum_in_float32)(terms, weights, out)
         if out.device.type != "cpu" or out.numel() <= _CHUNK:
             return _sum_weighted(terms, weights, out)
@@ -90,7 +90,7 @@ def _sum_weighted(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor
     return _sum_in_order(terms, out)
 
 
-def decoded_sum(messages: Sequence[Tensor], weights: Sequence[float], codec: Codec, out: Tensor) -> Tensor:
+def sum_decoded(messages: Sequence[Tensor], weights: Sequence[float], codec: Codec, out: Tensor) -> Tensor:
     """Write ``sum_k weights[k] * decode(messages[k])`` to ``out``, ``[P]``."""
     out.zero_()
     for message, weight in zip(messages, weights, strict=True):
@@ -117,7 +117,7 @@ def copy_own_payload(request: Send) -> Tensor:
     """Return a request's result for a worker without neighbours: its own payload, decoded if necessary."""
     payload, into, codec = request.payload, request.into, request.codec
     if codec is not None and into is not None:
-        decoded_sum([payload[0]], [1.0], codec.against(payload[0], 0), into[0])
+        sum_decoded([payload[0]], [1.0], codec.against(payload[0], 0), into[0])
         return into
     return payload if into is None or into is payload else into.copy_(payload)
 
@@ -133,7 +133,7 @@ def sum_received(request: Send, terms: Sequence[tuple[Tensor, float]], combine: 
     payload, into, codec = request.payload, request.into, request.codec
     vectors, weights = [vector for vector, _ in terms], [weight for _, weight in terms]
     if codec is not None and into is not None:
-        decoded_sum(vectors, weights, codec.against(payload[0], 0), into[0])
+        sum_decoded(vectors, weights, codec.against(payload[0], 0), into[0])
         return into
     if into is payload:
         own = next((v for v in vectors if v.data_ptr() == payload.data_ptr()), payload[0])

@@ -21,7 +21,7 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.rounds import Round
-from hf_decentral.transport.lost import Notes, describe_cause, is_connection_error
+from hf_decentral.transport.lost import StatusNotes, describe_cause, is_connection_error
 
 T = TypeVar("T")
 Waits = Sequence[tuple[tuple[int, ...], Any]]
@@ -63,7 +63,7 @@ class Waiter:
     A watcher thread reports long waits to the other workers; a healthy step reports nothing.
     """
 
-    def __init__(self, notes: Notes, deadline_seconds: float, timed: bool) -> None:
+    def __init__(self, notes: StatusNotes, deadline_seconds: float, timed: bool) -> None:
         self._notes = notes
         self._deadline_seconds = deadline_seconds
         self._timed = timed

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.transport.processes import ring_share
+from hf_decentral.transport.processes import ring_traffic_factor
 
 # Links pass the first tens of kB in a burst, so smaller messages would overstate the rate.
 _MIN_BYTES, _SMALL_MODEL_BYTES, _MAX_BYTES = 2**17, 2**20, 2**25
@@ -50,4 +50,6 @@ def measure_link(
     while (total := time_all_reduce(size)) - latency < _TARGET_SECONDS * 0.6 and size < largest:
         size = min(largest, int(size * min(16, _TARGET_SECONDS / max(total - latency, 1e-6))))
     reliable = total - latency >= max(_RELIABLE_SECONDS, latency)
-    return Link(8 * ring_share(members) * size / (total - latency if reliable else total), not reliable)
+    return Link(
+        8 * ring_traffic_factor(members) * size / (total - latency if reliable else total), not reliable
+    )

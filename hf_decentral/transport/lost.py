@@ -53,7 +53,7 @@ def describe_cause(error: Exception) -> str:
     return _GLOO_GUESS.sub("", _GLOO_SOURCE.sub("", lines[0])) if lines else type(error).__name__
 
 
-class Notes:
+class StatusNotes:
     """The status notes (failed, waiting, ended) of a group's workers, kept in the launcher's store."""
 
     def __init__(self, me: int, name: str) -> None:
@@ -65,16 +65,16 @@ class Notes:
 
     def post_ended(self, step: int) -> None:
         """Post that this worker ends normally after ``step`` steps."""
-        self._leave(_ENDED, str(step))
+        self._post(_ENDED, str(step))
 
     def post_waiting(self, round: int, peers: Sequence[int]) -> None:
         """Post that this worker is alive and waits for ``peers``; renewed about every second of a long
         wait."""
-        self._leave(_WAITING, f"{round} {next(self._renewals)} {','.join(map(str, peers))}")
+        self._post(_WAITING, f"{round} {next(self._renewals)} {','.join(map(str, peers))}")
 
     def explain(self, suspects: Sequence[int], round: int, cause: str) -> PeerLost:
         """Return the error to raise when ``suspects`` did not answer; ``cause`` is the backend's message."""
-        self._leave(_FAILED, ",".join(map(str, suspects)))
+        self._post(_FAILED, ",".join(map(str, suspects)))
         lost, alive = self._trace_suspects(suspects)
         steps = {worker: int(note) for worker in lost if (note := self._read(_ENDED, worker)) is not None}
         waits = {worker: note for worker in alive if (note := self._read(_WAITING, worker)) is not None}
@@ -125,7 +125,7 @@ class Notes:
         waits = self._read(_WAITING, worker) if self._read(_ENDED, worker) is None else None
         return waits.split()[-1] if waits and waits != first.setdefault(worker, waits) else None
 
-    def _leave(self, kind: str, text: str) -> None:
+    def _post(self, kind: str, text: str) -> None:
         if os.getpid() != self._process:
             return  # a forked child is not a worker, and would write into the parent's connection
         with suppress(RuntimeError):  # the store died with its host; report from local knowledge

@@ -14,7 +14,7 @@ from hf_decentral.rounds import Row
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import Shards, find_sharded_rounds
 from hf_decentral.topology.traffic import count_sent
-from hf_decentral.transport.combine import HALF, Combiner, decoded_sum
+from hf_decentral.transport.combine import HALF_DTYPES, Combiner, sum_decoded
 from hf_decentral.transport.exchange import Pending
 from hf_decentral.transport.wire import Send, T
 
@@ -89,7 +89,7 @@ class Memory:
                 codec = request.codec.against(payload[i], i)
                 first = decoded.setdefault(id(row), i) if codec is request.codec else i
                 if first == i:
-                    decoded_sum([payload[j] for j, _ in row], [w for _, w in row], codec, out)
+                    sum_decoded([payload[j] for j, _ in row], [w for _, w in row], codec, out)
                 else:
                     out.copy_(into[first])
             return into
@@ -109,7 +109,7 @@ class Memory:
         """Write one worker's weighted sum to ``out``, rounded like :class:`Combiner`, without changing the
         terms."""
         weights = [weight for _, weight in row]
-        if out.dtype in HALF:
+        if out.dtype in HALF_DTYPES:
             self._combine([payload[j] for j, _ in row], weights, out)
             return
         uniform = len(set(weights)) == 1

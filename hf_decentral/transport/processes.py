@@ -23,12 +23,12 @@ from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import Shards, find_sharded_rounds
-from hf_decentral.transport.background import Background, on_gossip_stream, on_stream
-from hf_decentral.transport.combine import HALF, Combiner, copy_own_payload, divide_sum, sum_received
+from hf_decentral.transport.background import BackgroundThread, on_gossip_stream, on_stream
+from hf_decentral.transport.combine import HALF_DTYPES, Combiner, copy_own_payload, divide_sum, sum_received
 from hf_decentral.transport.exchange import Pending, Waiter, Waits
 from hf_decentral.transport.groups import Groups, destroy_unused_groups, track_groups
 from hf_decentral.transport.layout import ShardLayout, destroy_group
-from hf_decentral.transport.lost import Notes, describe_cause
+from hf_decentral.transport.lost import StatusNotes, describe_cause
 from hf_decentral.transport.messages import gather
 from hf_decentral.transport.sharded import Messages, average_shards, shard_length
 from hf_decentral.transport.wire import Send, T, Transport
@@ -73,7 +73,7 @@ def get_comm_device(device: torch.device) -> torch.device:
     return torch.device("cpu") if get_backend(device) in ("", _CPU_BACKEND) else device
 
 
-def ring_share(members: int) -> float:
+def ring_traffic_factor(members: int) -> float:
     """Return the multiple of a tensor's bytes that each member of a ring All-Reduce sends."""
     return 2 * (members - 1) / members
 
@@ -142,10 +142,10 @@ class Processes:
         self._nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
         if groups.rounds is not None:
             self._set_rounds_group(groups.rounds)
-        self._notes = Notes(self.local[0], f"{next(_serial)}.{self._layout.shard}")
+        self._notes = StatusNotes(self.local[0], f"{next(_serial)}.{self._layout.shard}")
         self._waiter = Waiter(self._notes, deadline_seconds, timed=True)
         self._combine = Combiner()
-        self._background = Background()
+        self._background = BackgroundThread()
         self._buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
         self._counter_lock = Lock()
         self.sent_bytes = 0.0
@@ -212,12 +212,12 @@ class Processes:
     def _start_all_reduce(self, request: Send, group: tuple[int, ...], step: int, bucket: int) -> Pending:
         """Start one All-Reduce for a group's mean; half precision is summed in float32."""
         payload = request.payload
-        dtype = torch.float32 if payload.dtype in HALF else payload.dtype
+        dtype = torch.float32 if payload.dtype in HALF_DTYPES else payload.dtype
         buffer = self._get_buffer(bucket, 0, payload, dtype).copy_(payload)
         others = tuple(j for j in group if j != self.local[0])
         with self._waiter.translate_errors(others, step):
             work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
-        self._count_sent(ring_share(len(group)) * buffer.nbytes)
+        self._count_sent(ring_traffic_factor(len(group)) * buffer.nbytes)
         self._count_ring(self.sent_to, group, buffer)
         answer = partial(divide_sum, request, buffer, len(group))
         return Pending(request.round, cache(partial(self._wait, [(others, work)], step, payload)), answer)
@@ -262,7 +262,7 @@ class Processes:
     def _count_ring(self, counts: list[float], group: Sequence[int], tensor: Tensor) -> None:
         following = group[(group.index(self.local[0]) + 1) % len(group)]
         with self._counter_lock:
-            counts[following] += ring_share(len(group)) * tensor.nbytes
+            counts[following] += ring_traffic_factor(len(group)) * tensor.nbytes
 
     def _post_messages(self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages) -> Waits:
         """Post the receives and then the sends, skipping empty tensors, and return their work handles."""
@@ -322,7 +322,7 @@ class Processes:
 
     def average_(self, tensor: Tensor) -> Tensor:
         """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
-        total = tensor.to(torch.float32) if tensor.dtype in HALF else tensor
+        total = tensor.to(torch.float32) if tensor.dtype in HALF_DTYPES else tensor
         self._run_collective(dist.all_reduce, total)
         self._count_ring(self.averaged_to, range(self.workers), total)
         return tensor.copy_(total.div_(self.workers))

@@ -30,7 +30,7 @@ from hf_decentral.bench.variants import TABLE
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.timing import measured
-from hf_decentral.timing.planning import WORTH, best
+from hf_decentral.timing.planning import TIE_RATIO, pick_best
 from hf_decentral.timing.predict import Prediction
 
 DEFAULT_PLAN = Path(__file__).resolve().parents[1] / "plans" / "planner.yaml"
@@ -129,9 +129,9 @@ def predict_variants(cluster: Path, variants: Sequence[str]) -> tuple[dict[str, 
     names = [name.partition("+") for name in variants]
     topologies = list(dict.fromkeys(name for name, *_ in names if name not in TABLE))
     methods = list(dict.fromkeys([PLAIN, *(method for *_, method in names if method)]))
-    planned = plan(measured.read(cluster), topologies=topologies, averagings=methods)
+    planned = plan(measured.read_cluster_file(cluster), topologies=topologies, averagings=methods)
     rows = {get_variant_name(row): row for row in planned.rows}
-    auto = best([rows[name] for name in variants if rows[name].topology != ALLREDUCE])
+    auto = pick_best([rows[name] for name in variants if rows[name].topology != ALLREDUCE])
     return {name: rows[name] for name in variants}, get_variant_name(auto)
 
 
@@ -198,14 +198,16 @@ def report_results(clusters: dict[str, ClusterResult], path: Path) -> None:
         f"{figures['cases']} times on {len(clusters)} clusters",
         f"errors: {figures['median_error']:.1%} in the median, {figures['worst_error']:.1%} at worst",
         f"the {BEST} best in their order: on {figures['ranked_right']} clusters; "
-        f"on {figures['ranked_alike']} but for rows predicted less than {WORTH - 1:.0%} apart",
+        f"on {figures['ranked_alike']} but for rows predicted less than {TIE_RATIO - 1:.0%} apart",
         f"the latter by the time to the same loss: on {figures['ranked_to_same_loss']} clusters",
         f"what auto takes: at most {figures['auto_behind']:.1%} slower than the fastest",
     ]
     print("\n".join(lines))
     for cluster, checked in clusters.items():
         if not is_ranked_correctly(checked.variants):
-            print(f"  wrong order{', but tied' * is_ranked_correctly(checked.variants, WORTH)}: {cluster}")
+            print(
+                f"  wrong order{', but tied' * is_ranked_correctly(checked.variants, TIE_RATIO)}: {cluster}"
+            )
     rows = {
         cluster: {"auto": checked.auto, "variants": [each._asdict() for each in checked.variants]}
         for cluster, checked in clusters.items()
@@ -223,9 +225,11 @@ def summarize_results(clusters: dict[str, ClusterResult]) -> dict[str, float]:
         "median_error": median(errors),
         "worst_error": errors[-1],
         "ranked_right": sum(is_ranked_correctly(checked.variants) for checked in clusters.values()),
-        "ranked_alike": sum(is_ranked_correctly(checked.variants, WORTH) for checked in clusters.values()),
+        "ranked_alike": sum(
+            is_ranked_correctly(checked.variants, TIE_RATIO) for checked in clusters.values()
+        ),
         "ranked_to_same_loss": sum(
-            is_ranked_correctly([variant.to_same_loss for variant in checked.variants], WORTH)
+            is_ranked_correctly([variant.to_same_loss for variant in checked.variants], TIE_RATIO)
             for checked in clusters.values()
         ),
         "clusters": len(clusters),

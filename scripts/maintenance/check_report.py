@@ -20,7 +20,7 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.bench.namespaces import DEVICE, Namespaces, sent_bytes
+from hf_decentral.bench.namespaces import DEVICE, Namespaces, read_host_sent_bytes
 
 STEPS, LAYERS, WIDTH, SECONDS = 13, 4, 512, 0.2
 RUNS = (  # topology, averaging, and how many times as long host 1 computes
@@ -58,7 +58,7 @@ def train(topology: str, averaging: str, slowdown: int) -> None:
         optimizer.step()
         optimizer.zero_grad()
         if step in (0, STEPS - 1) and accelerator.is_local_main_process:
-            counts.append(sent_bytes())
+            counts.append(read_host_sent_bytes())
     plugin.report.finish()
     sent = [(own[1] - own[0]) / (STEPS - 1) for own in plugin.handler.gather(counts) if own]
     if accelerator.is_main_process:
@@ -73,7 +73,9 @@ def launch(link: str, workers: list[str]) -> int:
         torchrun += [f"--master-addr={hosts.address(0)}", "--master-port=29500"]
         environment = os.environ | {"GLOO_SOCKET_IFNAME": DEVICE, "OMP_NUM_THREADS": "1"}
         commands = [
-            hosts.inside(host, [*torchrun, f"--node-rank={host}", f"--nproc-per-node={count}", __file__])
+            hosts.wrap_command(
+                host, [*torchrun, f"--node-rank={host}", f"--nproc-per-node={count}", __file__]
+            )
             for host, count in enumerate(workers)
         ]
         launchers = [subprocess.Popen(command, env=environment) for command in commands]

@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 from rich.table import Table
 
 from hf_decentral import files, pictures, topology
-from hf_decentral.timing.assumed import COMBINE_PASSES, STEP_PASSES, spread
+from hf_decentral.timing.assumed import COMBINE_PASSES, STEP_PASSES, format_lognormal
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.iteration import Method, step_seconds
-from hf_decentral.timing.measured import EVEN, Measured, Piece, Work
+from hf_decentral.timing.iteration import Method, simulate_step_time
+from hf_decentral.timing.measured import EQUAL_LAYERS, Measured, Piece, Work
 
 MS = 1e-3
 A100, A40, T4 = 1555e9, 696e9, 320e9
@@ -77,7 +77,7 @@ class Assumed:
     cv: float = NOISE  # coefficient of variation of compute times
     shards: bool = False  # in AER, two hosts exchange one copy; else one ring passes all their workers
     sparse: str = "aer"  # topology of the faster method
-    pieces: tuple[Piece, ...] = field(default=EVEN, repr=False)  # gradients, as backward makes them
+    pieces: tuple[Piece, ...] = field(default=EQUAL_LAYERS, repr=False)  # gradients, as backward makes them
 
     @property
     def words(self) -> str:
@@ -133,7 +133,7 @@ def build_cluster(assumed: Assumed, compute: float, size: float) -> Measured:
     pair = assumed.pair
     local = 0.0 if assumed.size is None else STEP_PASSES * size / assumed.memory
     cluster = Cluster(
-        spread(compute, 0.0 if assumed.size is None else assumed.cv),
+        format_lognormal(compute, 0.0 if assumed.size is None else assumed.cv),
         link=assumed.link,
         latency=30e-6,
         hosts=assign_hosts(pair),
@@ -167,14 +167,14 @@ def predict_pair(assumed: Assumed) -> Prediction:
         return build_cluster(assumed, 1e-9, free) if size is None else build_cluster(assumed, free, size)
 
     def seconds(free: float) -> float:
-        return step_seconds(at(free), baseline)[0]
+        return simulate_step_time(at(free), baseline)[0]
 
     least, most = (1.0, 1e10) if size is None else (1e-3 * target, target)
     if seconds(least) > target:
         return Prediction(assumed, "", seconds(least), math.nan)
     free = _bisect(seconds, target, least, most)
     words = f"{free / 1e6:.1f} MB" if size is None else f"{free / MS:.1f} ms computing"
-    return Prediction(assumed, words, seconds(free), step_seconds(at(free), other)[0])
+    return Prediction(assumed, words, seconds(free), simulate_step_time(at(free), other)[0])
 
 
 def _bisect(function: Callable[[float], float], target: float, least: float, most: float) -> float:

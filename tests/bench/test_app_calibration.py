@@ -14,7 +14,7 @@ from hf_decentral.bench import app
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.timing.iteration import Method, simulate_timing
-from hf_decentral.timing.measured import Measured, read
+from hf_decentral.timing.measured import Measured, read_cluster_file
 from hf_decentral.topology import build
 from tests.bench.hosts import left_by_ended, shaped
 from tests.bench.typed import run
@@ -39,7 +39,7 @@ def calibrated(launcher: list[str], file: Path, *words: str) -> tuple[Measured, 
     output = called(launcher, "--force", "--out", str(file), *words)
     assert [item.name for item in file.parent.iterdir() if ".part" in item.name] == []
     assert f"written: {file}" in output
-    content = read(file)
+    content = read_cluster_file(file)
     assert "lacking" not in content.about  # its last part did not fail
     return content, output
 
@@ -52,7 +52,7 @@ def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
     assert result.workers == 2 and result.hosts == (0, 1)
     rate = float(result.cluster.link.removesuffix("mbit"))
     assert rate == pytest.approx(200, rel=0.1)
-    assert 0.04 <= result.cluster.law.mean < 0.12
+    assert 0.04 <= result.cluster.distribution.mean < 0.12
     assert set(result.cluster.slow) == {1} and "worker 1" in output
     assert 0.2 < result.work.forward_share < 0.6 and result.work.local_seconds > 0
     assert result.work.parameter_bytes == pytest.approx(2e6, rel=0.01) and len(result.work.pieces) == 16
@@ -89,7 +89,7 @@ def test_a_kill_in_the_last_phase_keeps_the_earlier_results(tmp_path: Path):
     worker.kill()
     code, output = finish(run, file)
     assert code == 0 and "missing:" in output and "killed" in output, output
-    content = read(file)
+    content = read_cluster_file(file)
     assert (
         content.workers == 2 and content.work.local_seconds > 0 and content.work.message_overhead_seconds == 0
     )
@@ -152,9 +152,9 @@ def test_help_explains_the_flags(capsys: pytest.CaptureFixture[str]):
 
 
 def test_where_the_result_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    app.check_out(tmp_path / "cluster.json")
+    app.check_output_path(tmp_path / "cluster.json")
     with pytest.raises(SettingsError, match="it is a folder"):
-        app.check_out(tmp_path)
+        app.check_output_path(tmp_path)
     assert not list(tmp_path.iterdir())
     monkeypatch.setenv("GROUP_RANK", "1")  # another host writes nothing
-    app.check_out(tmp_path / "missing" / "cluster.json")
+    app.check_output_path(tmp_path / "missing" / "cluster.json")

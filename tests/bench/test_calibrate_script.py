@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from hf_decentral.timing.measured import read
+from hf_decentral.timing.measured import read_cluster_file
 from tests import processes
 from tests.bench import typed
 
@@ -46,7 +46,7 @@ def calibrate(rank, folder):
 def test_it_writes_the_cluster_file_and_no_checkpoint(script, tmp_path):
     (tmp_path / "train.py").write_text(MODEL + script + "sys.exit('not stopped')")
     processes.run(2, calibrate, tmp_path)
-    measured = read(tmp_path / "own.json")
+    measured = read_cluster_file(tmp_path / "own.json")
     assert (measured.workers, measured.work.parameter_bytes) == (2, 400)
     assert {path.name for path in tmp_path.iterdir()} == {"train.py", "own.json"}
 

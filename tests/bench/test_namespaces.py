@@ -39,17 +39,17 @@ def told(*words: str) -> str:
 def test_hosts_reach_each_other_at_their_rates_and_count_what_they_send():
     with Namespaces(["100mbit", "50mbit"]) as network:
         take = subprocess.Popen(
-            network.inside(1, [sys.executable, "-c", SEND, "take"]), stdout=subprocess.PIPE, text=True
+            network.wrap_command(1, [sys.executable, "-c", SEND, "take"]), stdout=subprocess.PIPE, text=True
         )
         assert take.stdout is not None and take.stdout.readline() == "ready\n"
         before = network.sent_bytes(0)
-        told(*network.inside(0, [sys.executable, "-c", SEND, network.address(1)]))
+        told(*network.wrap_command(0, [sys.executable, "-c", SEND, network.address(1)]))
         assert take.wait(20) == 0
         take.stdout.close()
         assert 300_000 < network.sent_bytes(0) - before < 400_000
         for host, rate in ((0, "100Mbit"), (1, "50Mbit")):
             # Out of the host, and into it at the bridge's port.
-            assert f"rate {rate}" in told(*network.inside(host, ["tc", "qdisc", "show", "dev", "eth0"]))
+            assert f"rate {rate}" in told(*network.wrap_command(host, ["tc", "qdisc", "show", "dev", "eth0"]))
             assert f"rate {rate}" in told("tc", "qdisc", "show", "dev", f"hfd{os.getpid()}p{host}")
     assert not left_by(os.getpid())
 
@@ -60,16 +60,16 @@ def test_hosts_in_a_user_namespace_are_shaped_and_leave_nothing():
         pytest.skip("needs user namespaces and iproute2")
     before = set(psutil.Process().children())
     with UserNamespaces(["100mbit", "50mbit"]) as hosts:
-        command = hosts.inside(1, [sys.executable, "-c", SEND, "take"])
+        command = hosts.wrap_command(1, [sys.executable, "-c", SEND, "take"])
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as receiver:
             try:
                 assert receiver.stdout.readline() == "ready\n"
-                told(*hosts.inside(0, [sys.executable, "-c", SEND, hosts.address(1)]))
+                told(*hosts.wrap_command(0, [sys.executable, "-c", SEND, hosts.address(1)]))
                 assert receiver.wait(20) == 0
             finally:
                 receiver.kill()
         assert 300_000 < hosts.sent_bytes(0) < 400_000
-        assert "rate 50Mbit" in told(*hosts.inside(1, ["tc", "qdisc", "show", "dev", "eth0"]))
+        assert "rate 50Mbit" in told(*hosts.wrap_command(1, ["tc", "qdisc", "show", "dev", "eth0"]))
         assert not left_by(os.getpid())  # the machine's own network is untouched
     assert set(psutil.Process().children()) <= before
 
@@ -191,7 +191,7 @@ else:
 @shaped
 def test_links_have_their_latency_and_nccl_sees_separate_hosts(capfd):
     with Namespaces(["100mbit"] * 2, latency=0.05) as hosts:
-        launch.run(hosts, 1, [sys.executable, "-c", ECHO])
+        launch.run_workers(hosts, 1, [sys.executable, "-c", ECHO])
     round_trip, first, second, interface = capfd.readouterr().out.split()
     assert float(round_trip) >= 0.1  # load can only add to it
     assert first != second and interface == namespaces.DEVICE

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.distributed.tensor import DTensor
 
-from hf_decentral.bench.variants import DECENT_TOPOLOGIES, TABLE, parse_variants, read
+from hf_decentral.bench.variants import DECENT_TOPOLOGIES, TABLE, parse_variant, parse_variants
 from hf_decentral.errors import SettingsError, TopologyError
 from tests.processes import run
 
@@ -19,7 +19,7 @@ STEPS = 6
     "name", [*RIVALS, *OURS, *SHARDED, *DECENT, "ddp:0.5mb", "then(complete, 5, aer)+plain"]
 )
 def test_a_name_is_read(name):
-    assert read(name).name == name
+    assert parse_variant(name).name == name
     assert parse_variants([name], 4)
 
 
@@ -36,7 +36,7 @@ def test_invalid_variants_are_refused(name):
 
 def test_a_misspelt_name_offers_the_nearest():
     with pytest.raises(SettingsError, match="mean 'ddp_powersgd'"):
-        read("ddp_powersdg")
+        parse_variant("ddp_powersdg")
 
 
 def test_every_variant_describes_its_argument():
@@ -66,7 +66,7 @@ def trained(rank: int, names: tuple[str, ...], each: int = 1) -> dict[str, list[
 
     values = {}
     for name in names:
-        variant = read(name)
+        variant = parse_variant(name)
         torch.manual_seed(0)
         model = torch.nn.Linear(8, 6)
         setup = Setup(model, lambda params: torch.optim.SGD(params, lr=0.1), variant.argument, each, 2 * each)

@@ -68,11 +68,11 @@ def verify_faults(rank):
         results["not recorded"] = verify_fsdp_on_streams(world)
     with patch.object(torch, "compile", partial(torch.compile, backend="eager")):  # inductor takes a minute
         results["compiled"] = verify(world, COMPILED)
-    reduction._fused.cache_clear()
+    reduction._compile_quantizer.cache_clear()
     if rank:
         quantizer._without_compiler.add(torch.device("cpu"))
     else:
-        reduction._fused = lambda *_: True
+        reduction._compile_quantizer = lambda *_: True
     return results | {"no compiler": verify(world, COMPILED)}
 
 

@@ -45,7 +45,7 @@ def check_it_waits(shell):
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_commands_pass_a_signal_on_and_wait(launcher, monkeypatch, number):
     monkeypatch.setattr(launchers, "_build_accelerate_command", lambda *_: [str(launcher)])
-    Path("commands.sh").write_text(launchers.cluster_script([["first"], ["second"]], 2, 2))
+    Path("commands.sh").write_text(launchers.build_cluster_script([["first"], ["second"]], 2, 2))
     with start("sh", "commands.sh") as shell:
         assert shell.stdout.readline() == "started\n"
         shell.send_signal(number)
@@ -57,7 +57,7 @@ def test_commands_run_in_turn_until_one_fails(launcher, monkeypatch, code, runs)
     monkeypatch.setattr(
         launchers, "_build_accelerate_command", lambda *_: ["sh", "-c", f"echo run; exit {code}"]
     )
-    Path("commands.sh").write_text(launchers.cluster_script([["first"], ["second"]], 2, 2))
+    Path("commands.sh").write_text(launchers.build_cluster_script([["first"], ["second"]], 2, 2))
     with start("sh", "commands.sh") as shell:
         assert shell.stdout.read() == "run\n" * runs and shell.wait() == code
 

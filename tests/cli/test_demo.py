@@ -21,7 +21,12 @@ from hf_decentral import pictures
 from hf_decentral.bench.launch import Loopback
 from hf_decentral.cli import demo, report
 from hf_decentral.errors import DataError, LaunchError, SettingsError
+from hf_decentral.experiments.catalog import find_bundled_file
+from hf_decentral.experiments.compare import compare, describe_outcomes, time_to_loss
 from hf_decentral.experiments.launchers import LocalLauncher
+from hf_decentral.experiments.plots import plot
+from hf_decentral.experiments.results import FinishedRun, read_last_step, read_run
+from hf_decentral.experiments.tables import table
 from tests.warm import PYTHON
 
 FOLDERS = ("allreduce", "allreduce_bf16", "allreduce_int4", "aer")
@@ -95,10 +100,10 @@ def test_all_runs_are_reported_with_the_same_keys(finished: Path):
         assert all(run[key] == saved[key] for key in saved if "second" not in key)
 
 
-def run(label: str, losses: list[float], **summary: Any) -> report.Finished:
+def run(label: str, losses: list[float], **summary: Any) -> FinishedRun:
     """A run that was validated every 10 seconds."""
     metrics = [{"seconds": 10.0 * k, "tokens": k, "val_loss": loss} for k, loss in enumerate(losses, 1)]
-    return report.Finished(label, {**metrics[-1], **summary}, metrics)
+    return FinishedRun(label, {**metrics[-1], **summary}, metrics)
 
 
 @pytest.mark.parametrize(
@@ -106,7 +111,7 @@ def run(label: str, losses: list[float], **summary: Any) -> report.Finished:
 )
 def test_when_a_loss_was_reached(loss: float, seconds: float | None):
     times, losses = [10.0, 20.0, 30.0, 40.0], [5.0, 4.0, 4.0, 3.5]
-    assert report.time_to_loss(times, losses, loss) == seconds
+    assert time_to_loss(times, losses, loss) == seconds
 
 
 def test_the_verdict_compares_finished_runs():
@@ -117,16 +122,16 @@ def test_the_verdict_compares_finished_runs():
         run("level", [5.0, 4.0003]),
         run("better", [3.9, 3.5, 3.0], steps=9),
     ]
-    report.compare(runs)
+    compare(runs)
     assert [run.summary["seconds_to_baseline_loss"] for run in runs] == [30.0, 40.0, None, None, 10.0]
-    assert report.verdict(runs) == [
+    assert describe_outcomes(runs) == [
         "better ends 25.0 % below base's loss in the same time, with 9 steps instead of 3",
         "level ends level with base (+0.01 % in loss) in 20 s instead of 30 s",
         "late ends level with base (+0.00 % in loss) in 40 s instead of 30 s",
         "worse ends 5.0 % above base's loss in the same time",
     ]
-    assert report.verdict(runs[:1]) == []
-    assert [column._cells[1].plain for column in report.table(runs).columns] == [
+    assert describe_outcomes(runs[:1]) == []
+    assert [column._cells[1].plain for column in table(runs).columns] == [
         *("  against the baseline", "", "level", "+5.0 %", "level", "-25.0 %")
     ]
 
@@ -136,8 +141,8 @@ def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypa
     monkeypatch.setattr(pictures, "save", lambda figure, path: drawn.append(figure))
     runs = [run("base", [6.0, 4.0], topology="allreduce")]
     runs += [run(name, [5.0, 3.9], topology="aer", averaging="int4") for name in ("one", "two")]
-    report.compare(runs)
-    report.plot(runs, tmp_path / "a.png", "somewhere")
+    compare(runs)
+    plot(runs, tmp_path / "a.png", "somewhere")
     (figure,) = drawn
     assert figure.get_suptitle() == "one ends 2.5 % below base's loss in the same time"
     assert figure.get_supxlabel() == "somewhere"
@@ -225,9 +230,9 @@ def test_the_demo_gives_equal_time_unless_steps_are_named(monkeypatch: pytest.Mo
 
 
 def test_files_are_found_in_a_clone_and_their_lack_is_reported():
-    assert demo.find("scripts", "pretrain_gpt2.py").is_file()
+    assert find_bundled_file("scripts", "pretrain_gpt2.py").is_file()
     with pytest.raises(LaunchError, match="does not exist"):
-        demo.find("scripts", "no_such_script.py")
+        find_bundled_file("scripts", "no_such_script.py")
 
 
 def test_settings_of_the_caller_do_not_reach_the_runs(monkeypatch: pytest.MonkeyPatch):
@@ -238,25 +243,25 @@ def test_settings_of_the_caller_do_not_reach_the_runs(monkeypatch: pytest.Monkey
 
 def test_a_folder_without_a_run(tmp_path: Path):
     with pytest.raises(DataError, match="holds no finished run"):
-        report.read_run(tmp_path)
+        read_run(tmp_path)
     (tmp_path / "summary.json").write_text('{"topology": "aer", "optim"')
     with pytest.raises(DataError, match="holds no finished run"):
-        report.read_run(tmp_path)
+        read_run(tmp_path)
 
 
 def test_a_line_half_written_is_no_step(tmp_path: Path):
-    assert demo.steps_done(tmp_path) == 0
+    assert read_last_step(tmp_path) == 0
     (tmp_path / "metrics.jsonl").write_text('{"step": 5}\n{"ste')
-    assert demo.steps_done(tmp_path) == 0
+    assert read_last_step(tmp_path) == 0
     (tmp_path / "metrics.jsonl").write_text('{"step": 5}\n')
-    assert demo.steps_done(tmp_path) == 5
+    assert read_last_step(tmp_path) == 5
 
 
 def test_a_picture_that_cannot_be_written(tmp_path: Path):
     runs = [run("x", [2.0])]
-    report.compare(runs)
+    compare(runs)
     with pytest.raises(SettingsError, match="cannot be written"):
-        report.plot(runs, tmp_path / "a.nosuchkind")
+        plot(runs, tmp_path / "a.nosuchkind")
 
 
 def test_the_released_command_and_train_still_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -264,6 +269,6 @@ def test_the_released_command_and_train_still_work(tmp_path: Path, monkeypatch: 
     progress = []
     command = [*demo.command("allreduce", 1, 1, 0, tmp_path), "--eval_contexts=2"]
     demo.train(Loopback(1), command, tmp_path, lambda completed: progress.append(completed))
-    result = report.read_run(tmp_path)
+    result = read_run(tmp_path)
     assert progress[-1] == result.get("steps") == 1
     assert result.get("lr") == demo.RUNS["allreduce"][1]["lr"]

@@ -15,9 +15,9 @@ from hf_decentral import pictures
 from hf_decentral.cli import main
 from hf_decentral.cli.plan import WIDTH
 from hf_decentral.timing import plan
-from hf_decentral.timing.measured import write
+from hf_decentral.timing.measured import write_cluster_file
 from hf_decentral.timing.plan_report import MAX_ROWS, select_rows
-from hf_decentral.timing.planning import scaling
+from hf_decentral.timing.planning import predict_scaling
 from tests.timing.clusters import CODINGS, cluster
 
 ASSUMED = (
@@ -50,7 +50,7 @@ def typed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
 def file(tmp_path: Path) -> str:
     """A measured cluster of 2 hosts with 2 workers, in the folder of the test."""
     path = tmp_path / "cluster.json"
-    write(path, cluster(hosts=2, each=2, link="200mbit", codings=CODINGS))
+    write_cluster_file(path, cluster(hosts=2, each=2, link="200mbit", codings=CODINGS))
     return str(path)
 
 
@@ -168,7 +168,7 @@ def test_a_single_host(typed):
 
 def test_curves(typed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     png, drawn, save = tmp_path / "curves.png", [], pictures.save
-    monkeypatch.setattr("hf_decentral.timing.planning.scaling", partial(scaling, most=16))
+    monkeypatch.setattr("hf_decentral.timing.planning.predict_scaling", partial(predict_scaling, most=16))
     monkeypatch.setattr(pictures, "save", lambda figure, path: drawn.append(figure) or save(figure, path))
     code, _, _ = typed(*ASSUMED, "--topology", "aer,every(8, ring)", "--png", str(png))
     assert code == 0

@@ -21,7 +21,7 @@ HEAD = "distributed_type: MULTI_GPU\nmpirun_config:\n  "
 def path(tmp_path, monkeypatch):
     warn_once.cache_clear()
     monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setattr(sources, "launcher_config", lambda: tmp_path / "launch.yaml")
+    monkeypatch.setattr(sources, "find_launcher_config", lambda: tmp_path / "launch.yaml")
     return tmp_path / "launch.yaml"
 
 

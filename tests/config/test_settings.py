@@ -30,7 +30,9 @@ def test_the_first_place_wins_field_by_field(tmp_path: Path, monkeypatch: pytest
     launched = {
         "mpirun_config": {"decentral_topology": "complete", "decentral_accum": 16, "decentral_order": "atc"}
     }
-    monkeypatch.setattr(config_sources, "launcher_config", lambda: Path(_file(tmp_path / "l.yaml", launched)))
+    monkeypatch.setattr(
+        config_sources, "find_launcher_config", lambda: Path(_file(tmp_path / "l.yaml", launched))
+    )
     named = _file(tmp_path / "n.yaml", {"topology": "complete", "accum": 8, "comm_timeout": 30})
     environment = {"DECENTRAL_CONFIG": named, "DECENTRAL_ACCUM": "2", "DECENTRAL_TOPOLOGY": "complete"}
     settings = resolve_settings({"topology": "ring", "accum": None}, environment)
@@ -186,21 +188,21 @@ def test_a_single_number_is_that_of_hosts() -> None:
     ],
 )
 def test_the_launchers_command_line(words: list[str], tmp_path: Path) -> None:
-    flags = startup._launcher_flags(words)
-    assert flags and startup._config_of(flags, tmp_path) == tmp_path / "x.yaml"
+    flags = startup._extract_launcher_flags(words)
+    assert flags and startup._find_config_file(flags, tmp_path) == tmp_path / "x.yaml"
 
 
 @pytest.mark.parametrize("script", [["-m", "pkg.train"], ["train.py"], ["--num_processes", "2", "train"]])
 def test_the_scripts_own_config_file_is_not_the_launchers(script: list[str], tmp_path: Path) -> None:
     own = [*script, "--config_file", "mine.yaml"]
-    assert startup._config_of(own, tmp_path) != tmp_path / "mine.yaml"
+    assert startup._find_config_file(own, tmp_path) != tmp_path / "mine.yaml"
 
 
 @pytest.mark.parametrize(
     "words", [["python", "train.py"], ["torchrun", "train.py"], ["accelerate", "config"], []]
 )
 def test_other_parents_are_no_launcher(words: list[str]) -> None:
-    assert startup._launcher_flags(words) is None
+    assert startup._extract_launcher_flags(words) is None
 
 
 def test_the_size_of_a_bucket() -> None:

@@ -19,7 +19,7 @@ from hf_decentral.elastic import gossip
 from hf_decentral.elastic.gradient_mean import GradientMean, HostNote
 from hf_decentral.elastic.group import Group
 from hf_decentral.elastic.staging import Staging
-from hf_decentral.transport.background import Background
+from hf_decentral.transport.background import BackgroundThread
 from tests import streams
 from tests.processes import run
 
@@ -62,7 +62,7 @@ def inline_threads_on_a_gpu():
             (gpu, "_book", book_after_host),
             (torch, "empty", pinned_empty),
             (Group, "post", post_from_host),
-            (Background, "begin", run_now),
+            (BackgroundThread, "begin", run_now),
             (streams.Event, "synchronize", lambda event: host.follow(event)),
         ):
             stack.enter_context(patch.object(owner, name, value, create=True))

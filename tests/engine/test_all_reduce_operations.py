@@ -10,7 +10,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
-from hf_decentral.transport.background import Background
+from hf_decentral.transport.background import BackgroundThread
 from tests.operations import Operations
 from tests.processes import run
 
@@ -22,7 +22,7 @@ def at_once(self, work):
 
 
 def counted(rank, code):
-    Background.begin = at_once
+    BackgroundThread.begin = at_once
     dist.all_to_all_single = lambda out, sent, **_: SimpleNamespace(wait=out.zero_)  # one operation
     with torch.device("meta"):
         model = GPT2LMHeadModel(GPT2Config())

@@ -27,7 +27,7 @@ def rounded(tile, bits):
 def test_it_follows_the_float64_oracle(code):
     """Three workers, of which each owns one square of the matrix."""
     simulated = SimulatedAllReduce(code, [("w", torch.empty(3, 72, 24))])
-    assert simulated.workers[0].pieces[0].shape == (3, 24, 24)
+    assert simulated.workers[0].chunks[0].shape == (3, 24, 24)
     residuals = torch.zeros(3, 3, 24, 24, dtype=torch.float64)  # worker, owner
     for step in range(4):
         gradients = noise(step, 3, 72, 24)
@@ -83,7 +83,7 @@ def test_means_and_residuals_add_up_to_the_gradients(code, workers):
         for name, mean in gradients.items():
             assert torch.equal(mean[0], mean[-1])
             missing[name] -= mean
-    residuals = [worker.residuals() for worker in simulated.workers]
+    residuals = [worker.copy_residuals() for worker in simulated.workers]
     for name, x in missing.items():
         torch.testing.assert_close(sum(r[name] for r in residuals), x.sum(0).flatten(), rtol=0, atol=1e-4)
 
@@ -95,7 +95,7 @@ def test_a_spike_does_not_return_after_a_resume_in_other_bits(code):
     before.reduce_({"w": 1000 * noise(0, 2, 256, 256)})
     after = SimulatedAllReduce(code, named)
     for saved, worker in zip(before.workers, after.workers, strict=True):
-        assert not worker.load(saved.residuals())
+        assert not worker.load(saved.copy_residuals())
     after.reduce_({"w": (mean := noise(1, 2, 256, 256))})
     assert mean.std() < 1
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from hf_decentral import gossip
 from hf_decentral.engine import decentralize
-from hf_decentral.engine.attach import replan, restore
+from hf_decentral.engine.attach import replan, restore_plan
 from hf_decentral.errors import MismatchError, ParameterError, SettingsError, TopologyError
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
@@ -110,7 +110,7 @@ def resumed(stop: int | None, topology: str, averaging: str) -> list[Tensor]:
             if step >= 3:
                 rounds = state["hf_decentral"]
                 assert (rounds["topology"], rounds["averaging"]) == (topology, averaging)
-                restore(run.optimizer, rounds["topology"], rounds["averaging"])
+                restore_plan(run.optimizer, rounds["topology"], rounds["averaging"])
             for p, value in zip(run.params, values, strict=True):
                 p.data.copy_(value)
             run.optimizer.load_state_dict(state)

@@ -138,7 +138,7 @@ def test_another_topology_later_keeps_the_rules() -> None:
     model, optimizer = stacked("plain; head: own; scale: every(2)")
     replan(optimizer, "ring")
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
-    assert gossip(optimizer).plan.of(3 - 1).topology.name == "every(2, ring)"
+    assert gossip(optimizer).plan.for_rule(3 - 1).topology.name == "every(2, ring)"
     replan(optimizer, "ring", "int8; head: own; scale: every(2)")
     with pytest.raises(SettingsError, match="same patterns"):
         replan(optimizer, "ring", "int8")
@@ -170,7 +170,7 @@ def test_averaged_leaves_a_workers_own_alone() -> None:
 
 def test_seldom_rounds_change_when_the_others_do() -> None:
     _, optimizer = stacked("plain; head: every(2)", topology="then(ring, 6, complete)")
-    topology, whole = gossip(optimizer).plan.of(1).topology, gossip(optimizer).topology
+    topology, whole = gossip(optimizer).plan.for_rule(1).topology, gossip(optimizer).topology
     assert [topology(step).idle for step in range(12)] == [True, False] * 6
     assert all(topology(step) == whole(step) for step in range(1, 12, 2))
     with pytest.raises(SettingsError, match="known beforehand"):

@@ -103,7 +103,7 @@ class Machines:
 
     def run(self, host: int, line: str) -> None:
         """Run a command that configures a machine's network."""
-        subprocess.run(self.network.inside(host, shlex.split(line)), check=True)
+        subprocess.run(self.network.wrap_command(host, shlex.split(line)), check=True)
 
     def firewall(self, host: int, *rules: str, hook: str = "input") -> None:
         """Replace a machine's firewall by these rules of nftables."""
@@ -122,7 +122,9 @@ class Machines:
             f"hostname {NAMES[host]} && mount --bind {self._root}/hosts{host} /etc/hosts && "
             f'mount --bind {self._root}/nsswitch.conf /etc/nsswitch.conf && exec "$@"'
         )
-        command = self.network.inside(host, ["unshare", "--uts", "--mount", "sh", "-c", setup, "sh", *words])
+        command = self.network.wrap_command(
+            host, ["unshare", "--uts", "--mount", "sh", "-c", setup, "sh", *words]
+        )
         environment = {k: v for k, v in os.environ.items() if not k.endswith("_SOCKET_IFNAME")}
         environment |= {
             "OMP_NUM_THREADS": "1",
@@ -158,7 +160,7 @@ class Machines:
 
     def processes(self, host: int) -> list[int]:
         """Return the processes that live on a machine."""
-        name = self.network.inside(host, [])[-1]
+        name = self.network.wrap_command(host, [])[-1]
         return list(map(int, subprocess.check_output(["ip", "netns", "pids", name], text=True).split()))
 
     def wait_until_empty(self) -> None:

@@ -18,12 +18,12 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.trial import MIN_RESUMED_STEPS, TRIAL, Trial, build_idle_topology
+from hf_decentral.plugin.trial import MIN_RESUMED_STEPS, TRIAL_STEPS, Trial, build_idle_topology
 from hf_decentral.timing import Recommendation, plan
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.codec_costs import METHODS
-from hf_decentral.timing.measured import Measured, Work, read, write
-from hf_decentral.timing.prices import PRICES
+from hf_decentral.timing.measured import Measured, Work, read_cluster_file, write_cluster_file
+from hf_decentral.timing.prices import STEP_RATIOS
 from hf_decentral.transport import Memory
 from tests.plugin.loops import WIDTH, Run, accelerator, mean, model, same
 from tests.processes import run
@@ -76,11 +76,11 @@ def _whole(rank: int) -> dict[str, Any]:
     with r.plugin.averaged(r.model):
         consensus = r.state()
     own = r.state()
-    steps(r, 5, TRIAL - 1)
+    steps(r, 5, TRIAL_STEPS - 1)
     before = r.plugin.topology, handle.sent_bytes
-    steps(r, TRIAL - 1, TRIAL)
+    steps(r, TRIAL_STEPS - 1, TRIAL_STEPS)
     after = [p.detach().clone() for p in r.model.parameters()]
-    steps(r, TRIAL, TRIAL + 9)
+    steps(r, TRIAL_STEPS, TRIAL_STEPS + 9)
     return {
         "own": own,
         "consensus": consensus,
@@ -105,21 +105,21 @@ def test_workers_train_alone_then_average_and_share_one_choice() -> None:
         assert r["before"] == ("auto", 0)
         assert all(torch.equal(p, q) for p, q in zip(r["after"], results[0]["after"], strict=True))
         assert r["chosen"] == r["built"] == results[0]["chosen"] and r["asked"] == "auto"
-        assert r["steps"] == TRIAL + 9 and r["sent"] > 0
+        assert r["steps"] == TRIAL_STEPS + 9 and r["sent"] > 0
     assert [len(r["told"]) for r in results] == [1, 0, 0]
     assert "All-Reduce would take" in results[0]["told"][0] and " ms a step" in results[0]["told"][0]
 
 
 def _writing(rank: int, file: str) -> str:
     r = Run("auto", write_cluster=file, averaging="int8", cluster="not read.json")
-    steps(r, 0, TRIAL + 1)
+    steps(r, 0, TRIAL_STEPS + 1)
     return r.plugin.averaging
 
 
 def test_what_a_run_has_measured_is_a_file_for_the_planner(tmp_path: Path) -> None:
     file = tmp_path / "deep" / "cluster.json"
     assert run(2, _writing, str(file)) == ["int8"] * 2
-    measured = read(file)
+    measured = read_cluster_file(file)
     assert measured.workers == 2 and measured.hosts == (0, 0) and measured.work.parameter_bytes == OWN
     assert measured.model and set(measured.work.codings) == set(METHODS)
     assert "int1" in measured.work.gradient_codings and (8, 8) in measured.work.shapes
@@ -138,7 +138,7 @@ def test_only_auto_writes_what_it_measures() -> None:
 def _differing(rank: int) -> tuple[str, str]:
     r = Run("auto")
     always(("ring", "complete", "one_peer_exponential")[rank], ("int8", "plain", "bf16")[rank])
-    steps(r, 0, TRIAL + 3)
+    steps(r, 0, TRIAL_STEPS + 3)
     return r.plugin.topology, gossip(r.optimizer).plan.averaging
 
 
@@ -146,7 +146,7 @@ def test_worker_0_chooses_for_workers_that_measured_something_else() -> None:
     assert run(3, _differing) == [("ring", "int8")] * 3
 
 
-END, STOPS = TRIAL + 8, (4, TRIAL - 1, TRIAL, TRIAL + 5)
+END, STOPS = TRIAL_STEPS + 8, (4, TRIAL_STEPS - 1, TRIAL_STEPS, TRIAL_STEPS + 5)
 
 
 def _through(rank: int, folder: str, averaging: str) -> dict[str, Tensor]:
@@ -174,9 +174,15 @@ def _again(rank: int, folder: str, stop: int, before: int, averaging: str) -> tu
 def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(tmp_path: Path, averaging: str) -> None:
     folder = str(tmp_path)
     whole = run(2, _through, folder, averaging)
-    for stop, before in ((4, 2), (4, TRIAL + 1), (TRIAL, 0), (TRIAL + 5, 3), (TRIAL + 5, TRIAL + 2)):
+    for stop, before in (
+        (4, 2),
+        (4, TRIAL_STEPS + 1),
+        (TRIAL_STEPS, 0),
+        (TRIAL_STEPS + 5, 3),
+        (TRIAL_STEPS + 5, TRIAL_STEPS + 2),
+    ):
         manifest = json.loads((tmp_path / str(stop) / "decentral.json").read_text())
-        chosen = stop >= TRIAL
+        chosen = stop >= TRIAL_STEPS
         assert manifest["topology"] == ("ring" if chosen else "auto")
         assert manifest["averaging"] == (averaging if chosen else "plain")
         for before_it, (loaded, state) in zip(
@@ -205,25 +211,25 @@ def _late(rank: int, folder: str) -> tuple[str, str, int]:
 
 
 def test_a_trial_that_is_resumed_near_its_end_times_some_steps_more(checkpoints: Path) -> None:
-    results = run(2, _late, str(checkpoints / str(TRIAL - 1)))
-    assert results == [("auto", "ring", TRIAL - 1 + MIN_RESUMED_STEPS)] * 2
+    results = run(2, _late, str(checkpoints / str(TRIAL_STEPS - 1)))
+    assert results == [("auto", "ring", TRIAL_STEPS - 1 + MIN_RESUMED_STEPS)] * 2
 
 
 def _elsewhere(rank: int, folder: str) -> tuple[str, int, str, int]:
     always("complete", "plain")
     r = Run("auto", name="accumadamw")
-    steps(r, 0, TRIAL + 1)
+    steps(r, 0, TRIAL_STEPS + 1)
     r.accelerator.load_state(folder)
     loaded, step = r.plugin.topology, gossip(r.optimizer).step
     always("one_peer_exponential", "bf16")
-    steps(r, 0, TRIAL + 2)
+    steps(r, 0, TRIAL_STEPS + 2)
     return loaded, step, f"{r.plugin.topology} {gossip(r.optimizer).plan.averaging}", gossip(r.optimizer).step
 
 
 def test_another_number_of_workers_chooses_again(checkpoints: Path) -> None:
-    folder, at = str(checkpoints / str(TRIAL + 5)), TRIAL + 5
-    assert run(3, _elsewhere, folder) == [("auto", at, "one_peer_exponential bf16", at + TRIAL + 2)] * 3
-    assert run(1, _elsewhere, folder) == [("complete", at, "complete plain", at + TRIAL + 2)]
+    folder, at = str(checkpoints / str(TRIAL_STEPS + 5)), TRIAL_STEPS + 5
+    assert run(3, _elsewhere, folder) == [("auto", at, "one_peer_exponential bf16", at + TRIAL_STEPS + 2)] * 3
+    assert run(1, _elsewhere, folder) == [("complete", at, "complete plain", at + TRIAL_STEPS + 2)]
 
 
 def _other_run(rank: int, folder: str, topology: str, settings: dict[str, Any]) -> str:
@@ -237,7 +243,7 @@ def _other_run(rank: int, folder: str, topology: str, settings: dict[str, Any]) 
 
 
 def test_which_checkpoint_topologies_are_accepted(checkpoints: Path) -> None:
-    trial, after = str(checkpoints / "4"), str(checkpoints / str(TRIAL + 5))
+    trial, after = str(checkpoints / "4"), str(checkpoints / str(TRIAL_STEPS + 5))
     for folder, topology, settings, expected in (
         (trial, "ring", {}, "the topology"),
         (after, "ring", {"averaging": "int4"}, "ring"),
@@ -251,7 +257,7 @@ def test_which_checkpoint_topologies_are_accepted(checkpoints: Path) -> None:
 
 def _alone(rank: int) -> tuple[list[str], str]:
     output, r = Told(), Run("auto")
-    steps(r, 0, TRIAL + 2)
+    steps(r, 0, TRIAL_STEPS + 2)
     return output.choices, r.plugin.topology
 
 
@@ -264,7 +270,7 @@ def _hindered(rank: int) -> dict[str, Any]:
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**4, growth_interval=1000)
     r = Run("auto", scaler=scaler, gradient_accumulation_steps=2)
     names = []
-    for step in range(2 * TRIAL + 4):
+    for step in range(2 * TRIAL_STEPS + 4):
         x, y = batch(step, rank)
         if step in (6, 7) and rank == 1:
             x[0, 0] = float("inf")
@@ -281,7 +287,9 @@ def _hindered(rank: int) -> dict[str, Any]:
 def test_accumulation_skipped_steps_and_evaluations_do_not_hinder_it() -> None:
     for r in run(2, _hindered):
         assert r["finite"]
-        assert set(r["names"][: 2 * TRIAL - 1]) == {"auto"} and r["names"][2 * TRIAL - 1] != "auto"
+        assert (
+            set(r["names"][: 2 * TRIAL_STEPS - 1]) == {"auto"} and r["names"][2 * TRIAL_STEPS - 1] != "auto"
+        )
 
 
 def _two(rank: int, larger_steps: bool) -> dict[str, Any]:
@@ -293,7 +301,7 @@ def _two(rank: int, larger_steps: bool) -> dict[str, Any]:
     of_small, of_large = (torch.optim.SGD(m.parameters(), lr=0.01) for m in (small, large))
     small, large, of_small, of_large = a.prepare(small, large, of_small, of_large)
     seen: list[tuple[str, str]] = []
-    while len(seen) < 4 * TRIAL + 2:
+    while len(seen) < 4 * TRIAL_STEPS + 2:
         pending = small(torch.randn(3, 4))
         if larger_steps:
             large(pending.detach()).square().mean().backward()
@@ -312,10 +320,10 @@ def test_two_optimizers_share_one_choice(larger_steps: bool) -> None:
         chosen, seen = r["topology"], r["seen"]
         assert chosen != "auto"
         if larger_steps:
-            assert seen[TRIAL - 2] == ("auto", "auto")
-            assert set(seen[TRIAL - 1 :]) == {(chosen, chosen)}
+            assert seen[TRIAL_STEPS - 2] == ("auto", "auto")
+            assert set(seen[TRIAL_STEPS - 1 :]) == {(chosen, chosen)}
         else:  # nobody waits for ever for the one with the most parameters
-            assert seen[4 * TRIAL - 2] == ("auto", "auto") and set(seen[4 * TRIAL - 1 :]) == {
+            assert seen[4 * TRIAL_STEPS - 2] == ("auto", "auto") and set(seen[4 * TRIAL_STEPS - 1 :]) == {
                 ("auto", chosen)
             }
 
@@ -350,7 +358,7 @@ def _with_file(rank: int, file: str, settings: dict[str, Any]) -> dict[str, Any]
 
 
 def test_a_cluster_file_is_used_without_a_trial(tmp_path: Path) -> None:
-    write(tmp_path / "cluster.json", _measured(2, (0, 0)))
+    write_cluster_file(tmp_path / "cluster.json", _measured(2, (0, 0)))
     results = run(2, _with_file, str(tmp_path / "cluster.json"), {})
     for r in results:
         assert not r["error"] and r["first"] == r["last"] != "auto"
@@ -370,7 +378,7 @@ def test_a_cluster_file_is_used_without_a_trial(tmp_path: Path) -> None:
 def test_the_file_of_another_cluster_or_model_is_refused(
     tmp_path: Path, measured: Measured, settings: dict[str, Any], expected: str
 ) -> None:
-    write(tmp_path / "cluster.json", measured)
+    write_cluster_file(tmp_path / "cluster.json", measured)
     for r in run(2, _with_file, str(tmp_path / "cluster.json"), settings):
         assert re.search(expected, r["error"]) and "cluster.json" in r["error"]
 
@@ -384,7 +392,7 @@ def _two_by_file(rank: int, file: str) -> str:
 
 
 def test_the_file_is_of_the_largest_of_several_models(tmp_path: Path) -> None:
-    write(tmp_path / "cluster.json", _measured(2, (0, 0), size=4 * 100 * 101))
+    write_cluster_file(tmp_path / "cluster.json", _measured(2, (0, 0), size=4 * 100 * 101))
     assert "auto" not in run(2, _two_by_file, str(tmp_path / "cluster.json"))
 
 
@@ -393,7 +401,7 @@ def _one_lacks_it(rank: int, file: str) -> str:
 
 
 def test_a_file_missing_on_one_worker_fails_on_all(tmp_path: Path) -> None:
-    write(tmp_path / "cluster.json", _measured(2, (0, 0)))
+    write_cluster_file(tmp_path / "cluster.json", _measured(2, (0, 0)))
     results = run(2, _one_lacks_it, str(tmp_path / "cluster.json"))
     assert (
         "nothing.json cannot be read" in results[0] and "(worker 0: nothing.json cannot be read" in results[1]
@@ -405,7 +413,7 @@ def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.AutoChoi
     params = [torch.nn.Parameter(torch.zeros(4, 10))]
     optimizer = torch.optim.SGD(params, lr=0.1)
     result = resolve_settings({"topology": "auto", **settings}, {})
-    chooser = auto.Auto(result, 4, True)
+    chooser = auto.AutoTopology(result, 4, True)
     model = nn.Module()
     decentralize(
         optimizer,
@@ -442,7 +450,7 @@ def test_given_settings_are_kept(settings: dict[str, Any], topology: str, averag
 
 def test_it_says_where_all_reduce_is_the_better_choice(monkeypatch) -> None:
     for name in ("allreduce+int2", "allreduce+int1"):
-        monkeypatch.setitem(PRICES, name, PRICES[name]._replace(steps=1.2))
+        monkeypatch.setitem(STEP_RATIOS, name, STEP_RATIOS[name]._replace(steps=1.2))
     slow = _choose_among({}, _measured(4, (0, 1, 2, 3), "100mbit", "lognormal(0.1, 0.1)", size=1e6))
     assert "times as fast as All-Reduce" in slow.why
     assert "--topology allreduce --averaging int4" in slow.why
@@ -503,11 +511,11 @@ def test_a_launched_script(tmp_path: Path, place: str) -> None:
 def _ordered(rank: int, order: str) -> dict[str, Any]:
     always("ring", "bf16")
     r = Run("auto", order=order)
-    steps(r, 0, TRIAL)
+    steps(r, 0, TRIAL_STEPS)
     r.model.eval()  # with "cta" a pass combines
     r.model(batch(0, rank)[0])
     r.model.train()
-    steps(r, TRIAL, TRIAL + 4)
+    steps(r, TRIAL_STEPS, TRIAL_STEPS + 4)
     plan = gossip(r.optimizer).plan
     return {"plan": (plan.topology.name, plan.averaging, plan.order.value), "sent": r.plugin.sent_bytes}
 
@@ -524,7 +532,7 @@ def _unprepared_optimizers(rank: int) -> list[str]:
     DecentralizedPlugin("auto").attach(own)
     net = own.prepare(nn.Sequential(nn.Linear(WIDTH, 4), nn.Linear(4, 1)))
     optimizers = [torch.optim.SGD(layer.parameters(), 0.01) for layer in net]
-    for step in range(TRIAL):
+    for step in range(TRIAL_STEPS):
         own.backward(net(batch(step, rank)[0]).square().mean())
         for optimizer in optimizers:
             optimizer.step()

@@ -43,8 +43,8 @@ def test_the_log_says_what_gossip_sends_before_the_switch():
         lambda: resolve_settings({"algorithm": "dadam", "averaging": "int2"}, {}),
         lambda: resolve_settings({"topology": "auto", "write_cluster": "c.json", "averaging": "int1"}, {}),
         lambda: decentralize(torch.optim.SGD(nn.Linear(2, 2).parameters()), "ring", averaging="int1"),
-        lambda: variants.read("aer+int1"),
-        lambda: Reproduce("gpt2", variants="allreduce+int1,aer+int2").experiment(),
+        lambda: variants.parse_variant("aer+int1"),
+        lambda: Reproduce("gpt2", variants="allreduce+int1,aer+int2").build_experiment(),
     ],
 )
 def test_gossip_refuses_them(call):

@@ -117,10 +117,12 @@ def test_the_final_model_is_announced_where_it_goes(caplog):
 
 
 def test_compiling_the_quantizer_is_announced_once(caplog, monkeypatch):
-    monkeypatch.setattr(reduction, "_fused", lambda *_: None)  # tests/codecs runs the compiler
+    monkeypatch.setattr(reduction, "_compile_quantizer", lambda *_: True)  # tests/codecs runs the compiler
     reduction._announce_compiling.cache_clear()
     for _ in range(2):
-        reduction.Reduction({"weight": [512, 512]}, 4, Position(0, 2), torch.device("cpu")).fuse()
+        reduction.Reduction(
+            {"weight": [512, 512]}, 4, Position(0, 2), torch.device("cpu")
+        ).compile_quantizers()
     assert caplog.text.count("Compiling the quantizer") == 1
 
 

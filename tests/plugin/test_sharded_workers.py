@@ -208,6 +208,8 @@ def refused(rank: int, workers: int, version: int, topology: str) -> None:
         (2, 2, "auto", "='auto'"),
     ],
 )
-def test_unsupported_sharding_is_refused_before_training(workers: int, version: int, topology: str, message: str):
+def test_unsupported_sharding_is_refused_before_training(
+    workers: int, version: int, topology: str, message: str
+):
     for outcome in outcomes(4, refused, workers, version, topology):
         assert message in outcome.error

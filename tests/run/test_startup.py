@@ -122,13 +122,16 @@ def test_it_knows_the_switches_of_accelerate(tmp_path):
     switches = {flag for a in launch_command_parser()._actions if a.nargs == 0 for flag in a.option_strings}
     for switch in switches:
         assert (
-            startup._config_of([switch, "--config_file", "a.yaml", "b.py"], tmp_path) == tmp_path / "a.yaml"
+            startup._find_config_file([switch, "--config_file", "a.yaml", "b.py"], tmp_path)
+            == tmp_path / "a.yaml"
         )
 
 
 def test_the_launch_file_of_trl(tmp_path):
-    flags = startup._launcher_flags(["python", "/venv/bin/trl", "sft", "--accelerate_config", "a.yaml"])
-    assert startup._config_of(flags, tmp_path) == tmp_path / "a.yaml"
+    flags = startup._extract_launcher_flags(
+        ["python", "/venv/bin/trl", "sft", "--accelerate_config", "a.yaml"]
+    )
+    assert startup._find_config_file(flags, tmp_path) == tmp_path / "a.yaml"
 
 
 MODULES = "import json, sys; print(json.dumps([name for name in sys.modules if 'decentral' in name]))"

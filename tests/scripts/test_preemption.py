@@ -8,7 +8,7 @@ import psutil
 
 from hf_decentral.bench.launch import reserve_port
 from hf_decentral.checkpoint.folder import lacks_mean, read_manifest
-from hf_decentral.experiments.results import steps_done
+from hf_decentral.experiments.results import read_last_step
 from tests.scripts.launches import ROOT, finish, lines, start, torchrun
 from tests.warm import PYTHON
 
@@ -41,13 +41,13 @@ def test_the_remaining_host_continues_from_the_step_of_the_signal(tmp_path):
 
     try:
         wait_for(lambda: "2 workers" in logs())
-        joined = steps_done(output)
-        wait_for(lambda: steps_done(output) > joined + 2)
+        joined = read_last_step(output)
+        wait_for(lambda: read_last_step(output) > joined + 2)
         leaves.terminate()
         assert finish(leaves, tmp_path / "leaves")[0] != 0
         stopped = max(map(int, re.findall(r"Stopped by SIGTERM .*step_(\d+)", logs())), default=0)
         assert stopped > joined + 2, logs()
-        wait_for(lambda: steps_done(output) > stopped + 2)
+        wait_for(lambda: read_last_step(output) > stopped + 2)
         stays.terminate()
         code, text = finish(stays, tmp_path / "stays")
     finally:
@@ -58,7 +58,7 @@ def test_the_remaining_host_continues_from_the_step_of_the_signal(tmp_path):
                 host.wait()
     assert f"step_{stopped:08d} was written by 2 workers and is loaded by 1 worker" in text
     assert code != 0 and not (output / "summary.json").exists()
-    last = steps_done(output)
+    last = read_last_step(output)
     assert [line["step"] for line in lines(output)] == list(range(1, last + 1))
     assert read_manifest(output / "checkpoints" / f"step_{last:08d}")["workers"] == 1
 
@@ -68,12 +68,12 @@ def test_gossip_stops_before_a_due_validation_and_one_worker_resumes_from_the_me
     stopped = 0
     for processes in (2, 1):
         launcher = start(torchrun(processes), output, *flags, "--eval_every=1", "--auto_resume")
-        while steps_done(output) < stopped + 2 and launcher.poll() is None:
+        while read_last_step(output) < stopped + 2 and launcher.poll() is None:
             time.sleep(0.05)
         launcher.terminate()
         _, text = finish(launcher, output)
-        assert steps_done(output) >= stopped + 2, text
-        stopped = steps_done(output)
+        assert read_last_step(output) >= stopped + 2, text
+        stopped = read_last_step(output)
         folder = output / "checkpoints" / f"step_{stopped:08d}"
         assert read_manifest(folder)["workers"] == processes and lacks_mean(folder) == (processes == 2)
     assert [line["step"] for line in lines(output)] == list(range(1, stopped + 1))

@@ -8,7 +8,7 @@ import torch
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.simulator.members import Members, find_donors, find_neighbours
-from hf_decentral.timing.clock import Clock, Sent
+from hf_decentral.timing.clock import Clock, RoundTraffic
 from hf_decentral.timing.cluster import Cluster
 
 
@@ -64,7 +64,7 @@ def test_a_clock_of_a_run_in_which_the_slowest_dies():
     members, ring = Members(5, deaths={3: 10}), topology.build("ring", 5)
     present, clock = members.present(ring), Clock(Cluster("1", slow={3: 4.0}), 5)
     for step in range(20):
-        clock.advance(clock.exchange([[Sent(present(step), 0.0)]]), absent=members.absent(step))
+        clock.advance(clock.build_exchange([[RoundTraffic(present(step), 0.0)]]), absent=members.absent(step))
     assert 40 <= clock.seconds <= 50
 
 

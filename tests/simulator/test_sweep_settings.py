@@ -43,7 +43,7 @@ def test_any_timing_flag_creates_a_cluster():
     typed = SweepSettings(compute="exponential(0.05, 0.05)", link="1gbit", slow_worker="3=2,5=1.5")
     result = typed.build_cluster(8)
     assert result is not None
-    assert (result.law.mean, result.link, result.latency) == (pytest.approx(0.1), "1gbit", 0.0)
+    assert (result.distribution.mean, result.link, result.latency) == (pytest.approx(0.1), "1gbit", 0.0)
     assert result.slow == {3: 2.0, 5: 1.5}
     moving = SweepSettings(deaths="3=100, 5=200", joins="3=300")
     assert (moving.parse_times("deaths"), moving.parse_times("joins"), moving.build_cluster(8)) == (

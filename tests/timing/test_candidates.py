@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from hf_decentral import averaging
-from hf_decentral.timing.candidates import dtype_of, estimate_averaging_cost, measure_payload
+from hf_decentral.timing.candidates import estimate_averaging_cost, get_parameter_dtype, measure_payload
 from hf_decentral.timing.measured import CompressionCost
 from tests.timing.clusters import CODINGS, cluster
 
@@ -36,8 +36,8 @@ def test_every_method_can_be_counted(name):
 
 def test_half_precision_raises_the_payload_share():
     assert measure_payload("int8", torch.bfloat16).share == pytest.approx(2 * measure_payload("int8").share)
-    assert dtype_of(cluster(about={"dtype": "torch.bfloat16"})) is torch.bfloat16
-    assert dtype_of(cluster()) is torch.float32
+    assert get_parameter_dtype(cluster(about={"dtype": "torch.bfloat16"})) is torch.bfloat16
+    assert get_parameter_dtype(cluster()) is torch.float32
 
 
 def test_measured_costs_go_before_estimates():

@@ -9,7 +9,7 @@ import pytest
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.rounds import Round
-from hf_decentral.timing.clock import Clock, Sent
+from hf_decentral.timing.clock import Clock, RoundTraffic
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.topology import Topology
 
@@ -19,7 +19,7 @@ P = 1e6  # one second a message at 8 Mbit/s
 
 def go(clock: Clock, round: Round, sent_bytes: float = 0.0, absent=()) -> None:
     """One step whose average waits for one round; links without a limit carry nothing for nothing."""
-    clock.advance(clock.exchange([[Sent(round, sent_bytes)]]), absent=absent)
+    clock.advance(clock.build_exchange([[RoundTraffic(round, sent_bytes)]]), absent=absent)
 
 
 def clock_of(cluster: Cluster, rounds: Topology, order: str, steps: int, seed: int = 0, late_by=0) -> Clock:
@@ -121,7 +121,7 @@ def test_a_restored_clock_continues_exactly(order: str):
     late_by = 0 if order == "cta" else 1
     whole, half_clock = (clock_of(cluster, rounds, order, steps, 3, late_by) for steps in (30, 15))
     resumed_clock = Clock(cluster, 6, order, seed=3, late_by=late_by)
-    resumed_clock.load(half_clock.state())
+    resumed_clock.load_state_dict(half_clock.state_dict())
     for step in range(15, 30):
         go(resumed_clock, rounds(step - late_by), P)
     assert resumed_clock.step == 30 and (resumed_clock.times == whole.times).all()
@@ -160,13 +160,13 @@ def test_hosts_and_shards_enter():
 
 def test_sequential_phases_add_up_and_concurrent_transfers_do_not():
     clock = Clock(Cluster("1", link="8mbit", latency=0.5), 4, "atc")
-    pair = Sent(topology.build("one_peer_exponential", 4)(0), P)
-    clock.advance(clock.exchange([[pair], [pair]]))
+    pair = RoundTraffic(topology.build("one_peer_exponential", 4)(0), P)
+    clock.advance(clock.build_exchange([[pair], [pair]]))
     assert clock.seconds == pytest.approx(1 + 2 * 1.5)
-    everybody = Sent(
+    everybody = RoundTraffic(
         topology.build("complete", 4)(0), 0.0
     )  # only a barrier: six latencies on a ring, four on a tree
-    clock.advance(clock.exchange([[pair, everybody]]))
+    clock.advance(clock.build_exchange([[pair, everybody]]))
     assert clock.seconds == pytest.approx(4 + 1 + 2.0)
 
 

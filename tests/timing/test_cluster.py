@@ -8,7 +8,14 @@ import numpy as np
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.cluster import Cluster, Law, Purpose, draw_uniforms, law, uniform
+from hf_decentral.timing.cluster import (
+    Cluster,
+    Distribution,
+    RandomStream,
+    draw_uniform,
+    draw_uniforms,
+    parse_distribution,
+)
 
 LAWS = ["0.1", "constant(0.1)", "gaussian(0.1, 0.02)", "exponential(0.05, 0.05)", "lognormal(0.1, 0.3)"]
 
@@ -16,17 +23,17 @@ LAWS = ["0.1", "constant(0.1)", "gaussian(0.1, 0.02)", "exponential(0.05, 0.05)"
 @pytest.mark.parametrize(
     ("text", "read"),
     [
-        ("0.1", Law("constant", (0.1,))),
-        (" 2 ", Law("constant", (2.0,))),
-        ("1e-3", Law("constant", (0.001,))),
-        ("gaussian(0.1,0.02)", Law("gaussian", (0.1, 0.02))),
-        ("exponential( 0.05 , .05 )", Law("exponential", (0.05, 0.05))),
-        ("exponential(0, 1)", Law("exponential", (0.0, 1.0))),
-        ("lognormal(0.1, 0)", Law("lognormal", (0.1, 0.0))),
+        ("0.1", Distribution("constant", (0.1,))),
+        (" 2 ", Distribution("constant", (2.0,))),
+        ("1e-3", Distribution("constant", (0.001,))),
+        ("gaussian(0.1,0.02)", Distribution("gaussian", (0.1, 0.02))),
+        ("exponential( 0.05 , .05 )", Distribution("exponential", (0.05, 0.05))),
+        ("exponential(0, 1)", Distribution("exponential", (0.0, 1.0))),
+        ("lognormal(0.1, 0)", Distribution("lognormal", (0.1, 0.0))),
     ],
 )
-def test_a_distribution_is_a_number_or_a_name_with_parameters(text: str, read: Law):
-    assert law(text) == read
+def test_a_distribution_is_a_number_or_a_name_with_parameters(text: str, read: Distribution):
+    assert parse_distribution(text) == read
 
 
 @pytest.mark.parametrize(
@@ -34,7 +41,7 @@ def test_a_distribution_is_a_number_or_a_name_with_parameters(text: str, read: L
 )
 def test_a_malformed_distribution_gets_an_example(text: str):
     with pytest.raises(SettingsError) as error:
-        law(text)
+        parse_distribution(text)
     kinds = ("constant", "exponential", "gaussian", "lognormal", "empirical")
     assert all(f"{kind}(" in str(error.value) for kind in kinds)
 
@@ -54,12 +61,12 @@ def test_a_malformed_distribution_gets_an_example(text: str):
 )
 def test_numbers_that_are_no_times_are_refused(text: str):
     with pytest.raises(SettingsError, match="takes"):
-        law(text)
+        parse_distribution(text)
 
 
 def test_an_unknown_name_offers_the_nearest():
     with pytest.raises(SettingsError, match="'lognormal'"):
-        law("lognorm(1, 2)")
+        parse_distribution("lognorm(1, 2)")
 
 
 @pytest.mark.parametrize("text", LAWS)
@@ -67,7 +74,9 @@ def test_the_mean_of_many_draws_is_the_mean(text: str):
     times = np.concatenate([Cluster(text).seconds(1000, step) for step in range(200)])
     assert (times > 0).all()
     # Five standard errors.
-    assert abs(times.mean() - law(text).mean) <= 5 * times.std() / math.sqrt(len(times)) + 1e-12
+    assert (
+        abs(times.mean() - parse_distribution(text).mean) <= 5 * times.std() / math.sqrt(len(times)) + 1e-12
+    )
 
 
 def test_the_spread_of_many_draws_is_the_one_that_was_written():
@@ -90,14 +99,14 @@ def test_a_draw_depends_on_seed_step_and_worker_alone(text: str):
 
 
 def test_other_seeds_steps_and_purposes_are_other_numbers():
-    one = draw_uniforms(0, 0, 50, Purpose.COMPUTE)
+    one = draw_uniforms(0, 0, 50, RandomStream.COMPUTE)
     for other in (
-        draw_uniforms(1, 0, 50, Purpose.COMPUTE),
-        draw_uniforms(0, 1, 50, Purpose.COMPUTE),
-        draw_uniforms(0, 0, 50, Purpose.PARTNER),
+        draw_uniforms(1, 0, 50, RandomStream.COMPUTE),
+        draw_uniforms(0, 1, 50, RandomStream.COMPUTE),
+        draw_uniforms(0, 0, 50, RandomStream.PARTNER),
     ):
         assert not np.intersect1d(one, other).size
-    assert 0 < uniform(-1, 0, 0, Purpose.COMPUTE) < 1  # any whole number may be a seed
+    assert 0 < draw_uniform(-1, 0, 0, RandomStream.COMPUTE) < 1  # any whole number may be a seed
 
 
 def test_a_straggler_is_slow_by_its_factor():

@@ -21,7 +21,7 @@ from hf_decentral._former.costs import (
     reduce_scatter,
     ring_all_reduce,
 )
-from hf_decentral.timing.cluster import Cluster, law
+from hf_decentral.timing.cluster import Cluster, parse_distribution
 from hf_decentral.timing.iteration import Method, StepSimulation, simulate_timing
 from hf_decentral.timing.links import Links
 from hf_decentral.timing.measured import Measured, Work
@@ -161,23 +161,26 @@ def test_a_barrier_waits_for_the_slowest(text: str, workers: int):
     ends = StepSimulation(Cluster(text), Work(1.0), Method(), workers).simulate_end_times(1500).max(axis=1)
     steps = np.diff(ends)
     error = 5 * steps.std() / math.sqrt(len(steps))
-    assert abs(steps.mean() - expected_slowest(law(text), workers)) <= error
+    assert abs(steps.mean() - expected_slowest(parse_distribution(text), workers)) <= error
 
 
 def test_known_means_of_the_slowest():
-    gaussian, exponential = law("gaussian(1, 0.1)"), law("exponential(0.5, 0.5)")
+    gaussian, exponential = (
+        parse_distribution("gaussian(1, 0.1)"),
+        parse_distribution("exponential(0.5, 0.5)"),
+    )
     # 1/sqrt(pi) and 3/(2 sqrt(pi)) deviations, and the harmonic numbers.
     assert expected_slowest(gaussian, 2) == pytest.approx(1 + 0.1 / math.sqrt(math.pi), rel=1e-4)
     assert expected_slowest(gaussian, 3) == pytest.approx(1 + 0.15 / math.sqrt(math.pi), rel=1e-4)
     for workers in (1, 8, 64):
         expected = 0.5 + 0.5 * sum(1 / k for k in range(1, workers + 1))
         assert expected_slowest(exponential, workers) == pytest.approx(expected, rel=1e-4)
-    assert expected_slowest(law("2"), 64) == 2.0
+    assert expected_slowest(parse_distribution("2"), 64) == 2.0
 
 
 def test_the_slowest_of_many_normal_times_grows_as_the_root_of_a_logarithm():
     growth = [
-        (expected_slowest(law("gaussian(1, 0.1)"), n) - 1) / (0.1 * math.sqrt(2 * math.log(n)))
+        (expected_slowest(parse_distribution("gaussian(1, 0.1)"), n) - 1) / (0.1 * math.sqrt(2 * math.log(n)))
         for n in (8, 64, 512, 4096)
     ]
     assert growth == sorted(growth)

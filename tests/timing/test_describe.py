@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from hf_decentral._former.costs import expected_slowest
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.candidates import dtype_of
-from hf_decentral.timing.cluster import Cluster, Law, law
+from hf_decentral.timing.candidates import get_parameter_dtype
+from hf_decentral.timing.cluster import Cluster, Distribution, parse_distribution
 from hf_decentral.timing.codec_costs import CodecCosts
 from hf_decentral.timing.describe import (
     MAX_GRADIENT_GROUPS,
@@ -29,13 +29,13 @@ from hf_decentral.timing.describe import (
 )
 from hf_decentral.timing.iteration import Method, simulate_timing
 from hf_decentral.timing.measured import (
-    EVEN,
+    EQUAL_LAYERS,
     CompressionCost,
     LinkEstimate,
     MessageTiming,
     ProbeResult,
-    read,
-    write,
+    read_cluster_file,
+    write_cluster_file,
 )
 from hf_decentral.timing.timers import StepSummary
 from hf_decentral.topology import build
@@ -69,7 +69,7 @@ def test_everything_lands_in_its_place(tmp_path: Path):
     result = describe_cluster(workers, probed, codings, model="tiny", about={"device": "cpu"})
     assert result.workers == 4 and result.hosts == (0, 0, 1, 1) and result.model == "tiny"
     cluster, work = result.cluster, result.work
-    assert cluster.law.mean == pytest.approx(0.1, rel=0.01)
+    assert cluster.distribution.mean == pytest.approx(0.1, rel=0.01)
     assert set(cluster.slow) == {2} and cluster.slow[2] == pytest.approx(1.3, rel=0.02)
     assert (cluster.link, cluster.inside) == ("200.000000mbit", "8000.000000mbit")
     assert cluster.latency == cluster.inside_latency == 1e-3
@@ -86,8 +86,8 @@ def test_everything_lands_in_its_place(tmp_path: Path):
     assert result.uncertainty.keys() == {"compute", "link", "inside"}
     assert result.uncertainty["link"] == 0.05 and result.uncertainty["compute"] < 0.01
     assert result.about["device"] == "cpu" and result.about["messages"]["all-reduce"][0]["bytes"] == 10
-    write(tmp_path / "cluster.json", result)
-    again = read(tmp_path / "cluster.json")
+    write_cluster_file(tmp_path / "cluster.json", result)
+    again = read_cluster_file(tmp_path / "cluster.json")
     assert again == result
     assert simulate_timing(again, Method()).step_seconds > 0.13
 
@@ -122,7 +122,7 @@ def test_a_consistently_faster_worker_is_found():
         [steps(second, jitter=0.002) for second in seconds], ProbeResult(tuple(range(8)))
     )
     assert result.cluster.slow == {k: pytest.approx(0.5, rel=0.01) for k in (1, 2, 5)}
-    assert result.cluster.law.mean == pytest.approx(0.1, rel=0.01)
+    assert result.cluster.distribution.mean == pytest.approx(0.1, rel=0.01)
     # With All-Reduce and with gossip alike, all go at the pace of the slower ones.
     saved = simulate_timing(result, Method()).step_seconds
     assert simulate_timing(result, Method(build("ring", 8), order="awc")).step_seconds > 0.97 * saved
@@ -154,7 +154,7 @@ def test_small_gradients_are_taken_together_and_none_is_lost():
     assert 20 < len(result) <= MAX_GRADIENT_GROUPS
     assert sum(share for _, share in result) == pytest.approx(1)
     assert result[-1][0] == pytest.approx(1.0) and [t for t, _ in result] == sorted(t for t, _ in result)
-    assert group_gradients((), 0.3) == EVEN
+    assert group_gradients((), 0.3) == EQUAL_LAYERS
 
 
 def test_the_default_forward_share():
@@ -166,9 +166,11 @@ def test_the_default_forward_share():
 
 def test_the_planner_reads_the_dtype_of_the_parameters(tmp_path: Path):
     half = replace(steps(0.1), dtype=torch.bfloat16)
-    write(tmp_path / "cluster.json", describe_cluster([half, half], ProbeResult((0, 1), links())))
-    assert dtype_of(read(tmp_path / "cluster.json")) == torch.bfloat16
-    assert dtype_of(describe_cluster([steps(0.1)], ProbeResult((0,)))) == torch.float32
+    write_cluster_file(
+        tmp_path / "cluster.json", describe_cluster([half, half], ProbeResult((0, 1), links()))
+    )
+    assert get_parameter_dtype(read_cluster_file(tmp_path / "cluster.json")) == torch.bfloat16
+    assert get_parameter_dtype(describe_cluster([steps(0.1)], ProbeResult((0,)))) == torch.float32
 
 
 def drawn(text: str, count: int, step: int = 3) -> np.ndarray:
@@ -182,7 +184,7 @@ def slowest_of(samples: np.ndarray, workers: int) -> float:
     return float(np.sort(samples) @ np.diff(ranks**workers))
 
 
-def quantile(result: Law, at: float) -> float:
+def quantile(result: Distribution, at: float) -> float:
     return float(result.quantile(np.array([at]))[0])
 
 
@@ -202,7 +204,7 @@ def quantile(result: Law, at: float) -> float:
 )
 def test_each_kind_is_recognised_with_its_tail(text: str, kinds: set[str], count: int, within: float):
     samples = drawn(text, count)
-    result = law(fit_distribution(samples))
+    result = parse_distribution(fit_distribution(samples))
     assert result.kind in kinds
     assert result.mean == pytest.approx(samples.mean(), rel=0.03)
     assert quantile(result, 0.9) == pytest.approx(np.quantile(samples, 0.9), rel=within)
@@ -211,8 +213,8 @@ def test_each_kind_is_recognised_with_its_tail(text: str, kinds: set[str], count
 
 def test_many_samples_bring_the_law_that_they_were_drawn_from():
     for text in ("gaussian(0.1, 0.02)", "lognormal(0.1, 0.3)"):
-        assert law(fit_distribution(drawn(text, 100_000))).numbers == pytest.approx(
-            law(text).numbers, rel=0.01
+        assert parse_distribution(fit_distribution(drawn(text, 100_000))).numbers == pytest.approx(
+            parse_distribution(text).numbers, rel=0.01
         )
 
 
@@ -226,7 +228,7 @@ def test_the_right_kind_is_seldom_rejected(text: str):
 @pytest.mark.parametrize("usual", [np.full(999, 0.1), drawn("gaussian(0.1, 0.01)", 999)])
 def test_an_outlier_counts_as_the_one_time_that_it_was(usual: np.ndarray):
     samples = np.append(usual, 1.0)
-    result = law(fit_distribution(samples))
+    result = parse_distribution(fit_distribution(samples))
     assert result.kind == "empirical"
     assert result.mean == pytest.approx(samples.mean(), rel=1e-6)
     assert quantile(result, 0.5) == pytest.approx(np.median(samples), rel=0.01)
@@ -234,7 +236,7 @@ def test_an_outlier_counts_as_the_one_time_that_it_was(usual: np.ndarray):
 
 
 def test_steps_of_two_kinds_keep_both():
-    result = law(fit_distribution([0.1, 0.1, 0.1, 0.2] * 50))
+    result = parse_distribution(fit_distribution([0.1, 0.1, 0.1, 0.2] * 50))
     assert result.kind == "empirical" and len(result.numbers) == 33
     assert result.mean == pytest.approx(0.125)
     assert (quantile(result, 0.5), quantile(result, 0.9)) == pytest.approx((0.1, 0.2))
@@ -243,19 +245,19 @@ def test_steps_of_two_kinds_keep_both():
 def test_few_samples():
     assert fit_distribution([2.0]) == "constant(2)"
     assert fit_distribution([1.0, 1.001]) == "constant(1.0005)"
-    assert law(fit_distribution([0.01, 10.0])).mean == pytest.approx(5.005)
+    assert parse_distribution(fit_distribution([0.01, 10.0])).mean == pytest.approx(5.005)
 
 
 @given(st.lists(st.floats(1e-6, 1e6), min_size=1, max_size=60), st.randoms())
 def test_any_sample_can_be_fitted(samples: list[float], chance):
     text = fit_distribution(samples)
-    result = law(text)
+    result = parse_distribution(text)
     shuffled = samples.copy()
     chance.shuffle(shuffled)
     assert fit_distribution(shuffled) == text
     if result.kind != "lognormal":
         assert result.mean == pytest.approx(math.fsum(samples) / len(samples), rel=1e-6)
-    scaled = law(
+    scaled = parse_distribution(
         fit_distribution([8 * sample for sample in samples])
     )  # a power of two scales without rounding
     assert (scaled.kind, scaled.mean) == (result.kind, pytest.approx(8 * result.mean, rel=1e-6))

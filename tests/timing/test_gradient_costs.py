@@ -12,7 +12,7 @@ from hf_decentral.engine.reduction import Reduction
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.candidates import Candidate, estimate_quantizer_cost
 from hf_decentral.timing.codec_costs import measure_quantizer_costs
-from hf_decentral.timing.measured import CompressionCost, read, write
+from hf_decentral.timing.measured import CompressionCost, read_cluster_file, write_cluster_file
 from hf_decentral.timing.planning import choose, plan
 from hf_decentral.timing.predict import predict_candidates
 from hf_decentral.timing.prices import validate_step_ratios
@@ -33,7 +33,7 @@ def test_predicted_bytes_are_those_of_the_messages(code):
     shapes = {str(k): shape for k, shape in enumerate(SHAPES[::-1])}
     flat = {name: torch.randn(shape).flatten() for name, shape in shapes.items()}
     reduction = Reduction(shapes, QUANTIZED[code], Position(0, 4), CPU)
-    messages = sum(next(reduction.steps(piece, flat)).tensor.nbytes for piece in reduction.pieces)
+    messages = sum(next(reduction.steps(piece, flat)).tensor.nbytes for piece in reduction.chunks)
     measured = cluster(shapes=SHAPES, parameter_bytes=sum(g.nbytes for g in flat.values()))
     [row] = predict_candidates(measured, [Candidate("allreduce", code)], interval=False)
     assert row.sent_bytes == pytest.approx(2 * 3 / 4 * messages)
@@ -43,8 +43,8 @@ def test_measured_costs_reach_the_planner_through_the_file(tmp_path):
     state = torch.get_rng_state()
     costs = measure_quantizer_costs(SHAPES, 4, CPU, 0.01)
     assert torch.equal(state, torch.get_rng_state())
-    write(tmp_path / "cluster.json", cluster(shapes=SHAPES, gradient_codings=costs))
-    measured = read(tmp_path / "cluster.json")
+    write_cluster_file(tmp_path / "cluster.json", cluster(shapes=SHAPES, gradient_codings=costs))
+    measured = read_cluster_file(tmp_path / "cluster.json")
     assert {code: estimate_quantizer_cost(measured, code) for code in QUANTIZED} == costs
     assert all(cost.before_seconds > 0 and cost.after_seconds > 0 for cost in costs.values())
     larger = measured.work.scaled(2)
@@ -56,7 +56,7 @@ def test_vectors_are_not_quantized():
 
 
 def test_a_file_without_shapes_gets_estimates():
-    measured = read(Path(__file__).parents[1] / "fixtures" / "cluster_without_shapes.json")
+    measured = read_cluster_file(Path(__file__).parents[1] / "fixtures" / "cluster_without_shapes.json")
     one, four = (estimate_quantizer_cost(measured, code) for code in ("int1", "int4"))
     assert 1.5 < 32 * one.payload < 2
     assert one.before_seconds > four.before_seconds == measured.work.codings["int4"].before_seconds

@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.clock import Clock, Sent
-from hf_decentral.timing.cluster import Cluster, law
+from hf_decentral.timing.clock import Clock, RoundTraffic
+from hf_decentral.timing.cluster import Cluster, parse_distribution
 from hf_decentral.timing.iteration import (
     DDP_BUCKET,
     DDP_FIRST,
@@ -55,8 +55,12 @@ def clock_steps(cluster: Cluster, method: Method, workers: int, steps: int = 40,
     results = [np.zeros(workers)]
     for step in range(steps):
         begun = step - method.late_by
-        sent = [Sent(rounds(begun), clock.links.round_costs(rounds(begun)).copies * P)] if begun >= 0 else []
-        clock.advance(clock.exchange([sent]))
+        sent = (
+            [RoundTraffic(rounds(begun), clock.links.round_costs(rounds(begun)).copies * P)]
+            if begun >= 0
+            else []
+        )
+        clock.advance(clock.build_exchange([sent]))
         results.append(clock.times)
     return np.array(results)
 
@@ -113,7 +117,7 @@ def test_more_of_anything_is_never_faster(name: str, after_all: bool, what: str,
     def ends(grown: str) -> np.ndarray:
         f = factor if grown else 1.0
         cluster = Cluster(
-            law("lognormal(0.5, 0.5)").scaled(f if grown == "compute" else 1.0).text,
+            parse_distribution("lognormal(0.5, 0.5)").scaled(f if grown == "compute" else 1.0).text,
             {1: f} if grown == "slow" else {},
             f"{8 / f if grown == 'link' else 8:.6f}mbit",
             0.01 * (f if grown == "latency" else 1.0),
@@ -168,12 +172,12 @@ def test_correlated_times_have_the_law_that_was_written(text: str, correlation: 
     cluster = Cluster(text, correlation=correlation)
     times = np.array([cluster.seconds(4, step) for step in range(1500)])
     assert [cluster.seconds_of(2, step) for step in range(5)] == pytest.approx(times[:5, 2].tolist())
-    if cluster.law.kind == "constant":
+    if cluster.distribution.kind == "constant":
         assert (times == 0.5).all()
         return
     u = np.array([0.1, 0.25, 0.5, 0.75, 0.9])
     # The share of times below a quantile: five standard errors of 1,500 independent steps.
-    below = (times[:, :, None] <= cluster.law.quantile(u)).mean((0, 1))
+    below = (times[:, :, None] <= cluster.distribution.quantile(u)).mean((0, 1))
     assert (np.abs(below - u) <= 5 * np.sqrt(u * (1 - u) / 1500)).all()
     ranks = times.argsort(0).argsort(0)
     # Of ranks it is 6/pi asin(r/2) (Spearman's, of a Gaussian copula).
@@ -186,7 +190,10 @@ def test_an_empirical_law_is_what_was_measured():
     times = np.array([cluster.seconds(8, step) for step in range(2000)])
     assert times.min() == 1 and times.max() <= 9
     assert (times == 1).mean() == pytest.approx(0.75, abs=0.02)
-    assert times.mean() == pytest.approx(cluster.law.mean, rel=0.03) and cluster.law.mean == 2.0
+    assert (
+        times.mean() == pytest.approx(cluster.distribution.mean, rel=0.03)
+        and cluster.distribution.mean == 2.0
+    )
 
 
 def test_a_known_example():

@@ -14,19 +14,19 @@ from hypothesis import strategies as st
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.cluster import Cluster, law
+from hf_decentral.timing.cluster import Cluster, parse_distribution
 from hf_decentral.timing.iteration import Method, simulate_timing
 from hf_decentral.timing.measured import (
-    EVEN,
+    EQUAL_LAYERS,
     CompressionCost,
     Measured,
     MessageTiming,
     Work,
     estimate_link,
     fit_latency_and_rate,
-    read,
+    read_cluster_file,
     summarize_repeats,
-    write,
+    write_cluster_file,
 )
 from hf_decentral.timing.units import bits_per_second
 
@@ -75,8 +75,8 @@ def clusters(draw: Any) -> Measured:
 @given(measured=clusters())
 def test_what_is_written_is_read(measured: Measured, tmp_path: Path):
     path = tmp_path / "cluster.json"
-    write(path, measured)
-    assert read(path) == measured
+    write_cluster_file(path, measured)
+    assert read_cluster_file(path) == measured
     assert [item.name for item in tmp_path.iterdir()] == [path.name]
 
 
@@ -91,7 +91,7 @@ KNOWN = Measured(
 
 @pytest.fixture
 def content(tmp_path: Path) -> dict[str, Any]:
-    write(tmp_path / "cluster.json", KNOWN)
+    write_cluster_file(tmp_path / "cluster.json", KNOWN)
     return json.loads((tmp_path / "cluster.json").read_text(encoding="utf-8"))
 
 
@@ -140,7 +140,7 @@ def test_a_broken_file_is_refused_by_its_name(broken: str, content: dict[str, An
     path = tmp_path / "broken.json"
     path.write_text(json.dumps(content), encoding="utf-8")
     with pytest.raises(SettingsError, match=r"broken\.json") as error:
-        read(path)
+        read_cluster_file(path)
     assert "calibrate" in str(error.value)
 
 
@@ -149,16 +149,16 @@ def test_a_missing_measurement_is_refused_by_name(name: str, content: dict[str, 
     remove(content, "cluster", name)
     (tmp_path / "a.json").write_text(json.dumps(content))
     with pytest.raises(SettingsError, match=f"has no '{name}'"):
-        read(tmp_path / "a.json")
+        read_cluster_file(tmp_path / "a.json")
 
 
 def test_other_missing_numbers_are_named(content: dict[str, Any], tmp_path: Path, caplog):
-    read(Path(__file__).parents[1] / "fixtures" / "cluster_without_shapes.json")
+    read_cluster_file(Path(__file__).parents[1] / "fixtures" / "cluster_without_shapes.json")
     assert not caplog.text
     remove(content, "cluster", "latency")
     remove(content, "work", "local_seconds")
     (tmp_path / "a.json").write_text(json.dumps(content))
-    assert read(tmp_path / "a.json").cluster.latency == 0
+    assert read_cluster_file(tmp_path / "a.json").cluster.latency == 0
     assert "assuming latency=0.0, local_seconds=0.0" in caplog.text
 
 
@@ -167,9 +167,9 @@ def test_what_is_no_such_file_is_refused(text: str | bytes, tmp_path: Path):
     path = tmp_path / "cluster.json"
     path.write_bytes(text if isinstance(text, bytes) else text.encode())
     with pytest.raises(SettingsError, match=r"cluster\.json"):
-        read(path)
+        read_cluster_file(path)
     with pytest.raises(SettingsError, match=r"other\.json"):
-        read(tmp_path / "other.json")
+        read_cluster_file(tmp_path / "other.json")
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_zero_workers_are_refused():
 def test_hosts_are_named_or_one_each():
     assert Measured(3, Cluster(), Work(1.0)).hosts == (0, 1, 2)
     assert KNOWN.hosts == (0, 0, 1, 1)
-    assert sum(share for _, share in EVEN) == pytest.approx(1) and EVEN[-1][0] == 1
+    assert sum(share for _, share in EQUAL_LAYERS) == pytest.approx(1) and EQUAL_LAYERS[-1][0] == 1
 
 
 @pytest.mark.parametrize("text", ["0.1", "gaussian(0.1, 0.01)", "lognormal(0.1, 0.5)", "empirical(0.1, 0.5)"])
@@ -205,7 +205,7 @@ def test_a_cluster_twice_as_slow_takes_twice_as_long(text: str):
     """Where local work is none: the same draws, stretched."""
     measured = Measured(4, Cluster(text, {}, "1gbit", 1e-3, (0, 0, 1, 1), "10gbit", 1e-4), Work(1e7))
     slow = measured.stretched(2, 2, 2)
-    assert slow.cluster.law.mean == pytest.approx(2 * law(text).mean)
+    assert slow.cluster.distribution.mean == pytest.approx(2 * parse_distribution(text).mean)
     assert bits_per_second(slow.cluster.link) == pytest.approx(0.5e9)
     for method in (Method(), Method(topology.build("aer", 4, measured.hosts), bucket_bytes=4e6, order="awc")):
         times = [simulate_timing(item, method).step_seconds for item in (measured, slow)]

@@ -12,7 +12,7 @@ from hf_decentral.bench.calibrate import predict_without_overhead
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing import measured as files
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.iteration import Method, step_seconds
+from hf_decentral.timing.iteration import Method, simulate_step_time
 from hf_decentral.timing.measured import CompressionCost, Measured, Work
 
 OVERHEADS = {
@@ -30,7 +30,7 @@ def step(name: str | None, workers: int = 4, coding: CompressionCost | None = No
     cluster = Cluster("1", hosts=hosts)
     rounds = None if name is None else topology.build(name, workers, hosts)
     method = Method(rounds, coding, bucket_bytes=1e6, order=None if rounds is None else "awc")
-    return step_seconds(Measured(workers, cluster, WORK), method)[0]
+    return simulate_step_time(Measured(workers, cluster, WORK), method)[0]
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_exchanges_by_shards_are_collectives():
     rounds = topology.build("hierarchical", 4, HOSTS)
     longer = step("hierarchical", hosts=HOSTS) - 1
     method = Method(rounds, bucket_bytes=1e6, order="awc")
-    copies = step_seconds(Measured(4, Cluster("1", hosts=HOSTS), WORK), method)[1] / 1e6
+    copies = simulate_step_time(Measured(4, Cluster("1", hosts=HOSTS), WORK), method)[1] / 1e6
     assert longer == pytest.approx(0.03 * copies) and copies > 0
 
 
@@ -79,18 +79,18 @@ def test_the_overhead_of_a_variant_brings_its_own_prediction_to_what_was_measure
 
 def test_they_are_kept_and_are_never_below_0(tmp_path: Path):
     there = Measured(4, Cluster("1"), WORK)
-    files.write(tmp_path / "cluster.json", there)
-    assert files.read(tmp_path / "cluster.json").work == WORK
+    files.write_cluster_file(tmp_path / "cluster.json", there)
+    assert files.read_cluster_file(tmp_path / "cluster.json").work == WORK
     with pytest.raises(SettingsError, match="collective_overhead_seconds"):
         replace(WORK, collective_overhead_seconds=-0.1)
 
 
 def test_files_with_the_former_names_are_read(tmp_path: Path):
     there = Measured(4, Cluster("1", contention=1.3), WORK)
-    files.write(tmp_path / "cluster.json", there)
+    files.write_cluster_file(tmp_path / "cluster.json", there)
     text = (tmp_path / "cluster.json").read_text(encoding="utf-8")
     for old, new in files.RENAMED_KEYS.items():
         assert f'"{new}"' in text
         text = text.replace(f'"{new}"', f'"{old}"')
     (tmp_path / "cluster.json").write_text(text, encoding="utf-8")
-    assert files.read(tmp_path / "cluster.json") == there
+    assert files.read_cluster_file(tmp_path / "cluster.json") == there

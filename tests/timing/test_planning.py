@@ -19,11 +19,17 @@ from hf_decentral.bench import doctor
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing import choose, plan
-from hf_decentral.timing.assumed import Figures, assumed
+from hf_decentral.timing.assumed import Figures, assume_cluster
 from hf_decentral.timing.candidates import list_candidates
 from hf_decentral.timing.iteration import Method, simulate_timing
-from hf_decentral.timing.measured import read, write
-from hf_decentral.timing.planning import SCALING_TOPOLOGIES, WORTH, Recommendation, launch_file, scaling
+from hf_decentral.timing.measured import read_cluster_file, write_cluster_file
+from hf_decentral.timing.planning import (
+    SCALING_TOPOLOGIES,
+    TIE_RATIO,
+    Recommendation,
+    format_launch_file,
+    predict_scaling,
+)
 from hf_decentral.timing.predict import predict_step_time
 from tests.timing.clusters import CODINGS, GPT2, cluster
 
@@ -119,7 +125,7 @@ def test_a_gain_that_may_be_a_loss_is_no_reason_to_leave():
     names = {"topologies": ["one_peer_exponential"], "averagings": ["int8"]}
     result = plan(sure, **names).recommendation
     assert (result.topology, result.codec) == ("allreduce", "int8")
-    assert result.speedup_over_allreduce > WORTH
+    assert result.speedup_over_allreduce > TIE_RATIO
     unsure = plan(replace(sure, uncertainty={"link": 1.0}), **names)
     assert unsure.recommendation.topology == "allreduce"
     assert re.search(r"gain \d %.*lose 2\d %", unsure.recommendation.why)
@@ -237,7 +243,7 @@ def test_choose_is_the_best_decentralized_row_and_pure():
         row = result[choice.topology, choice.codec]
         assert row.speedup_over_allreduce == choice.speedup_over_allreduce
         others = [r for r in result.values() if r.topology != "allreduce" and not r.mark]
-        assert row.same_loss_seconds <= WORTH * min(r.same_loss_seconds for r in others)
+        assert row.same_loss_seconds <= TIE_RATIO * min(r.same_loss_seconds for r in others)
         assert f"{1000 * row.step_seconds:,.4g} ms" in choice.why
         saved = result["allreduce", "plain"].step_seconds
         assert f"{1000 * saved:,.4g} ms" in choice.why
@@ -281,8 +287,8 @@ def test_an_order_that_hides_nothing_takes_longer_and_a_delay_hides_more():
 
 def test_a_plan_does_not_depend_on_the_file_between(tmp_path):
     measured = cluster(hosts=2, each=2, codings=CODINGS, slow={1: 1.5}, compute="lognormal(0.2, 0.1)")
-    write(tmp_path / "cluster.json", measured)
-    assert plan(read(tmp_path / "cluster.json")) == plan(measured)
+    write_cluster_file(tmp_path / "cluster.json", measured)
+    assert plan(read_cluster_file(tmp_path / "cluster.json")) == plan(measured)
 
 
 def test_it_is_public():
@@ -307,14 +313,14 @@ def test_half_precision_parameters_gain_nothing_by_bf16():
 
 
 def test_hosts_double():
-    points = scaling(cluster(hosts=3, each=2), most=64)
+    points = predict_scaling(cluster(hosts=3, each=2), most=64)
     assert sorted({point.workers for point in points}) == [2, 4, 8, 16, 32, 64]
     assert {point.topology for point in points} == {"allreduce", *SCALING_TOPOLOGIES}
     assert all(0 < point.efficiency <= 1.0001 for point in points)
 
 
 def test_a_paired_exchange_costs_the_same_with_many():
-    points = scaling(cluster(link="200mbit"), most=512, topologies=["one_peer_exponential"])
+    points = predict_scaling(cluster(link="200mbit"), most=512, topologies=["one_peer_exponential"])
     pairs = [point.step_seconds for point in points if point.topology == "one_peer_exponential"]
     assert max(pairs) == pytest.approx(min(pairs), rel=0.01)
     reduced = [point.step_seconds for point in points if point.topology == "allreduce"]
@@ -324,25 +330,25 @@ def test_a_paired_exchange_costs_the_same_with_many():
 
 
 def test_only_what_was_asked_for_where_it_can_be_had():
-    points = scaling(cluster(hosts=4), ["hypercube", "ring"], ["int8"], most=8)
+    points = predict_scaling(cluster(hosts=4), ["hypercube", "ring"], ["int8"], most=8)
     assert {(point.topology, point.codec) for point in points} == {
         ("allreduce", "plain"),
         ("allreduce", "int8"),
         ("hypercube", "int8"),
         ("ring", "int8"),
     }
-    odd = scaling(cluster(hosts=2, each=3), ["hypercube"], most=12)
+    odd = predict_scaling(cluster(hosts=2, each=3), ["hypercube"], most=12)
     assert {point.topology for point in odd} == {"allreduce"}
 
 
 def test_one_host_tells_nothing_of_a_network():
     with pytest.raises(SettingsError, match="--link"):
-        scaling(cluster(hosts=1, each=4, link="none"))
-    assert scaling(cluster(hosts=1, each=4), most=8)
+        predict_scaling(cluster(hosts=1, each=4, link="none"))
+    assert predict_scaling(cluster(hosts=1, each=4), most=8)
 
 
 def test_slow_workers_stay_slow():
-    points = scaling(cluster(slow={0: 2.0}), most=16, topologies=["ring"])
+    points = predict_scaling(cluster(slow={0: 2.0}), most=16, topologies=["ring"])
     assert all(point.efficiency < 0.55 for point in points)
 
 
@@ -371,7 +377,7 @@ def written(text: str, folder: Path) -> Path:
     ],
 )
 def test_accelerate_and_the_package_read_it(topology, codec, tmp_path):
-    path = written(launch_file(SEVERAL, advice(topology, codec)), tmp_path)
+    path = written(format_launch_file(SEVERAL, advice(topology, codec)), tmp_path)
     config = load_config_from_file(str(path))
     assert (config.num_machines, config.num_processes) == (4, 8)
     [check] = doctor.check_launch_file({}, path)
@@ -382,7 +388,7 @@ def test_accelerate_and_the_package_read_it(topology, codec, tmp_path):
 
 def test_one_machine_and_one_worker(tmp_path):
     for item in (1, 4):
-        content = yaml.safe_load(launch_file(cluster(hosts=1, each=item), advice("complete")))
+        content = yaml.safe_load(format_launch_file(cluster(hosts=1, each=item), advice("complete")))
         assert (content["num_machines"], content["num_processes"]) == (1, item)
         assert content["main_process_port"] == 0
         load_config_from_file(str(written(yaml.safe_dump(content), tmp_path)))
@@ -390,19 +396,19 @@ def test_one_machine_and_one_worker(tmp_path):
 
 def test_the_precision_is_that_of_the_calibration(tmp_path):
     for about, expected in (({}, "no"), ({"mixed_precision": "bf16"}, "bf16")):
-        path = written(launch_file(cluster(about=about), advice("aer")), tmp_path)
+        path = written(format_launch_file(cluster(about=about), advice("aer")), tmp_path)
         assert load_config_from_file(str(path)).mixed_precision == expected
 
 
 def test_hosts_must_be_even():
     uneven = replace(cluster(hosts=3), cluster=replace(cluster(hosts=3).cluster, hosts=(0, 0, 1)))
     with pytest.raises(SettingsError, match="2,1"):
-        launch_file(uneven, advice("aer"))
+        format_launch_file(uneven, advice("aer"))
 
 
 @pytest.mark.parametrize("link", ["1gbit", "4gbit"])
 def test_the_advice_flips_at_the_break_even_step_ratio(link):
-    cluster = assumed(Figures(parameter_bytes=496e6, hosts=4, link=link, step_seconds=0.245))
+    cluster = assume_cluster(Figures(parameter_bytes=496e6, hosts=4, link=link, step_seconds=0.245))
     compared = {"topologies": ["one_peer_exponential"], "averagings": ["int4"]}
     price = plan(cluster, **compared).gossip_break_even
     advice = [plan(cluster, **compared, prices={"gossip": p}).recommendation for p in (price, price + 0.01)]
@@ -410,5 +416,7 @@ def test_the_advice_flips_at_the_break_even_step_ratio(link):
 
 
 def test_no_step_ratio_favours_gossip_on_a_fast_network():
-    cluster = assumed(Figures(parameter_bytes=4e6, hosts=4, link="100gbit", step_seconds=0.5, step_cv=0.0))
+    cluster = assume_cluster(
+        Figures(parameter_bytes=4e6, hosts=4, link="100gbit", step_seconds=0.5, step_cv=0.0)
+    )
     assert plan(cluster, topologies=["ring"]).gossip_break_even is None

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.prices import get_step_ratio, read, validate_step_ratios
+from hf_decentral.timing.prices import get_step_ratio, read_step_ratios, validate_step_ratios
 
 
 def test_the_most_specific_name_counts():
@@ -56,10 +56,10 @@ def test_invalid_step_ratios_are_refused(text: str, message: str, tmp_path: Path
     path = tmp_path / "prices.yaml"
     path.write_text(text)
     with pytest.raises(SettingsError, match=message) as error:
-        read(path)
+        read_step_ratios(path)
     assert len(str(error.value).splitlines()) == 3
 
 
 def test_a_file_that_is_not_there(tmp_path: Path):
     with pytest.raises(SettingsError, match="none.json"):
-        read(tmp_path / "none.json")
+        read_step_ratios(tmp_path / "none.json")

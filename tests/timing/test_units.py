@@ -24,13 +24,13 @@ from hf_decentral.timing.units import bits_per_second
     ],
 )
 def test_counts(text, value):
-    assert units.count("--params", text) == value
+    assert units.parse_parameter_count("--params", text) == value
 
 
 @pytest.mark.parametrize("text", ["", "M", "0", "-3M", "12", "999", "11T", "1.2.3M", "124 MB", "nan", "inf"])
 def test_no_counts(text):
     with pytest.raises(SettingsError, match="--params"):
-        units.count("--params", text)
+        units.parse_parameter_count("--params", text)
 
 
 @pytest.mark.parametrize(
@@ -47,30 +47,30 @@ def test_no_counts(text):
     ],
 )
 def test_links(text, bits):
-    assert bits_per_second(units.link("--link", text)) == pytest.approx(bits)
+    assert bits_per_second(units.normalize_rate("--link", text)) == pytest.approx(bits)
 
 
 def test_links_that_nothing_slows_down():
-    assert units.link("--intra-link", "none") == "none"
+    assert units.normalize_rate("--intra-link", "none") == "none"
 
 
 @pytest.mark.parametrize("text", ["25GB/s", "25gb", "25Gb", "25 GBps", "25gb/s", "25gbyte", "25GiB/s"])
 def test_rates_in_bytes_are_refused(text):
     with pytest.raises(SettingsError, match="200gbit") as error:
-        units.link("--link", text)
+        units.normalize_rate("--link", text)
     assert "Did you mean 25gbit, or 200gbit?" in str(error.value)
 
 
 @pytest.mark.parametrize("text", ["25", "fast", "", "gbit", "-1gbit", "25gbit/h", "25 apples"])
 def test_no_links(text):
     with pytest.raises(SettingsError, match="25gbit"):
-        units.link("--link", text)
+        units.normalize_rate("--link", text)
 
 
 @pytest.mark.parametrize(("text", "meant"), [("5000gbit", "5gbit"), ("0.5kbit", "gbit"), ("4tbit", "4gbit")])
 def test_implausible_rates_are_refused(text, meant):
     with pytest.raises(SettingsError, match=rf"mean {meant}\?"):
-        units.link("--link", text)
+        units.normalize_rate("--link", text)
 
 
 @pytest.mark.parametrize(

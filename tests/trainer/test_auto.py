@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.plugin import auto
-from hf_decentral.plugin.trial import TRIAL
+from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.timing import Recommendation
 from hf_decentral.trainer import DecentralizedTrainingArguments
 from tests.processes import run
@@ -20,7 +20,7 @@ from tests.trainer.runs import Replicas, settings, trainer, weights
 
 pytestmark = pytest.mark.processes
 
-STEPS = TRIAL + 7
+STEPS = TRIAL_STEPS + 7
 
 
 def _seen(rank: int, folder: str, resume: Any, choice: str) -> dict[str, Any]:
@@ -49,12 +49,12 @@ def _same(whole: dict[str, Any], again: dict[str, Any], at: int) -> bool:
 def test_it_chooses_tells_and_resumes_bit_for_bit(tmp_path: Path) -> None:
     whole = run(2, _seen, str(tmp_path / "whole"), None, "ring")
     for r in whole:
-        assert r["topology"] == "ring" and r["told"] == [(TRIAL, "ring")]
-    for at, choice in ((4, "ring"), (TRIAL + 1, "complete")):  # the other choice is asked for no more
+        assert r["topology"] == "ring" and r["told"] == [(TRIAL_STEPS, "ring")]
+    for at, choice in ((4, "ring"), (TRIAL_STEPS + 1, "complete")):  # the other choice is asked for no more
         folder = tmp_path / "whole" / f"checkpoint-{at}"
         manifest = json.loads((folder / "decentral.json").read_text())
         assert (manifest["topology"], manifest["averaging"]) == (
-            ("ring", "int4") if at > TRIAL else ("auto", "plain")
+            ("ring", "int4") if at > TRIAL_STEPS else ("auto", "plain")
         )
         shutil.copytree(folder, tmp_path / str(at) / folder.name)
         for before, after in zip(whole, run(2, _seen, str(tmp_path / str(at)), True, choice), strict=True):
@@ -64,7 +64,7 @@ def test_it_chooses_tells_and_resumes_bit_for_bit(tmp_path: Path) -> None:
 def test_what_was_really_measured_is_chosen_from(tmp_path: Path) -> None:
     first, second = run(2, _seen, str(tmp_path), None, "")
     assert first["topology"] == second["topology"] != "auto"
-    assert first["told"] == [(TRIAL, first["topology"])]
+    assert first["told"] == [(TRIAL_STEPS, first["topology"])]
 
 
 def test_the_flag_and_its_file(tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ def test_the_flag_and_its_file(tmp_path: Path) -> None:
 
 
 def _twice(rank: int, folder: str) -> tuple[list[str], bool]:
-    result = trainer(folder, topology="auto", optim="accumadam", max_steps=TRIAL - 4)
+    result = trainer(folder, topology="auto", optim="accumadam", max_steps=TRIAL_STEPS - 4)
     names = []
     for _ in range(3):  # the second one ends the trial, and the third has an optimizer of its own
         result.train()

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import LaunchError
-from hf_decentral.transport.background import Background
+from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.groups import Groups, add_gloo_backend
 from hf_decentral.transport.layout import ShardLayout, destroy_group
 from hf_decentral.transport.processes import Processes, get_backend, get_comm_device
@@ -89,6 +89,6 @@ def test_a_released_transport_keeps_no_threads_files_or_groups():
 
 
 def test_a_background_thread_ends_with_its_owner():
-    thread = Background().begin(threading.current_thread)()
+    thread = BackgroundThread().begin(threading.current_thread)()
     thread.join(60)
     assert not thread.is_alive()

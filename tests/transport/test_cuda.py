@@ -66,7 +66,7 @@ def train(device, topology, averaging, hosts, dtype=torch.float32, steps=3, comp
                 QuantizedAllReduce(averaging, hosts),
             )
             handler.attach(model)
-            assert any(piece.rank for piece in handler._reductions[""].pieces) == low_bit
+            assert any(chunk.rank for chunk in handler._reductions[""].chunks) == low_bit
         else:
             decentralize(
                 optimizer, topology, averaging=averaging, hosts=hosts, guard=False, bucket_mb=0.002, **options
@@ -131,10 +131,12 @@ def over_gloo():
 
 
 def everything(rank):
-    tiles._SMALLEST_PIECE = WIDTH * WIDTH
+    tiles._SMALLEST_CHUNK = WIDTH * WIDTH
     results = {}
     for name, case in CASES.items():
-        with patch.object(tiles, "_PIECES", 2) if "int2" in case or "int1" in case else nullcontext():
+        with (
+            patch.object(tiles, "_CHUNKS_PER_MODEL", 2) if "int2" in case or "int1" in case else nullcontext()
+        ):
             results[name, "cpu"] = train(nullcontext, *case)[0]
             results[name, "cuda"], results[name] = train(stand_in_gpu, *case)
     for name, (case, *mutation) in MUTANTS.items():

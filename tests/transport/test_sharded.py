@@ -16,7 +16,7 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, PeerLost
 from hf_decentral.topology import build
 from hf_decentral.transport import Memory, Processes, Send
-from hf_decentral.transport.background import Background
+from hf_decentral.transport.background import BackgroundThread
 from tests import allocations
 from tests.processes import outcomes, run
 
@@ -231,6 +231,6 @@ def test_workers_that_disagree_on_the_hosts_raise() -> None:
 
 
 def test_a_job_submitted_by_a_background_job_runs_at_once() -> None:
-    background = Background()
+    background = BackgroundThread()
     inner = background.begin(lambda: background.begin(lambda: 7)())
     assert inner() == 7
