@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import transformers
@@ -48,7 +47,7 @@ def test_the_plugin_snippet_under_the_launcher_and_alone(tmp_path: Path):
     (tmp_path / "train.py").write_text(PYTHON[1])
     config = str(ROOT / "accelerate_configs" / "cpu_one_host.yaml")
     launched = run(
-        [sys.executable, "-m", "accelerate.commands.launch", "--config_file", config, "train.py"], tmp_path
+        [warm.PYTHON, "-m", "accelerate.commands.launch", "--config_file", config, "train.py"], tmp_path
     )
     alone = run([warm.PYTHON, "train.py"], tmp_path)
     for output in (launched, alone):

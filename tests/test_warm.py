@@ -19,9 +19,10 @@ from tests.scripts.launches import environment
 from tests.warm import PYTHON
 
 SCRIPT = """
-import atexit, sys
+import atexit, sys, tempfile
 atexit.register(print, "at the end")
 print(sys.argv, sys.path[0], __name__, __file__, sys.stdin.read())
+print(__package__, sys.modules["__main__"].__spec__ is None, tempfile.gettempdir())
 def fail():
     raise ValueError("this")
 if "fail" in sys.argv:
@@ -52,7 +53,8 @@ def ended(python: str, words: list[str], folder: Path, **more: str) -> tuple[int
 )
 def test_it_ends_as_python_does(tmp_path: Path, words: list[str]) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
-    assert ended(PYTHON, words, tmp_path) == ended(sys.executable, words, tmp_path)
+    more = {"TMPDIR": str(tmp_path)}
+    assert ended(PYTHON, words, tmp_path, **more) == ended(sys.executable, words, tmp_path, **more)
 
 
 def test_only_what_a_fork_can_do_is_forked(tmp_path: Path) -> None:

@@ -70,7 +70,7 @@ READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "DATASETS_", "TORCH_", "OMP
 NO_MATTER = (
     "PYTHONPATH", "PYTHONUNBUFFERED", "HF_HUB_OFFLINE", "TORCH_CPP_LOG_LEVEL",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "HF_DECENTRAL_SAVE_ON_SIGNAL",
-    "HF_DECENTRAL_RUNNING",
+    "HF_DECENTRAL_RUNNING", "HF_DECENTRAL_BENCH", "HF_DECENTRAL_AUTORUN", "HF_DECENTRAL_MNIST",
 )  # fmt: skip
 ALWAYS = "--always-fork"  # a first word that skips the comparison with a new process
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
@@ -200,6 +200,11 @@ def _stand_in(process: int) -> int | None:
     with suppress(OSError, ValueError):
         return int((FOLDER / "processes" / str(process)).read_text())
     return None
+
+
+def find_fork(program: int) -> psutil.Process | None:
+    """Return the process that runs in place of a started ``PYTHON``, once it exists."""
+    return next((p for p in psutil.Process(program).children() if _stand_in(p.pid) == program), None)
 
 
 def _show_families() -> None:
@@ -390,6 +395,7 @@ def _become(request: Any, files: list[int]) -> list[str]:
     for name in FORWARDED:
         if getattr(signal, name) in ignored:
             signal.signal(getattr(signal, name), signal.SIG_IGN)
+    tempfile.tempdir = None  # TMPDIR is read once
     sys.executable = PYTHON
     multiprocessing.set_executable(PYTHON)
     np.random.seed()  # Python's own generator does this by itself
@@ -446,6 +452,8 @@ if __name__ == "__main__":
     gc.collect()
     gc.freeze()  # or the first search for garbage would copy all pages
     gc.enable()
+    with suppress(OSError):  # or gloo's woken threads preempt the holder of a lock and then spin on it
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     for finalizer in weakref.finalize._registry.values():  # type: ignore[attr-defined]
         finalizer.atexit = False  # to take torch's operators apart takes a tenth of a second
     arguments = _become(*_Server(int(sys.argv[1])).serve())

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -16,7 +15,8 @@ import pytest
 from hf_decentral.errors import DecentralizedError, LaunchError, SettingsError
 from tests.bench.hosts import left_by, shaped
 from tests.bench.typed import run
-from tests.warm import PYTHON
+from tests.launch.rig import wait_until
+from tests.warm import PYTHON, find_fork
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = [PYTHON, str(ROOT / "scripts" / "benchmark.py")]
@@ -33,10 +33,11 @@ def environment(**more: str) -> dict[str, str]:
     return {**{name: value for name, value in os.environ.items() if name not in dropped}, **more}
 
 
-def measured(words: list[str], file: Path, **more: str) -> tuple[dict, str]:
+def measured(words: list[str], file: Path) -> tuple[dict, str]:
     """The result that a benchmark wrote, and what it printed."""
+    words = [*words, "--json", str(file)]
     done = subprocess.run(
-        [*words, "--json", str(file)], capture_output=True, text=True, env=environment(**more), timeout=240
+        words, cwd=file.parent, capture_output=True, text=True, env=environment(), timeout=240
     )
     assert done.returncode == 0, done.stderr
     return json.loads(file.read_text()), done.stdout
@@ -45,11 +46,10 @@ def measured(words: list[str], file: Path, **more: str) -> tuple[dict, str]:
 @shaped
 def test_on_shaped_hosts_without_the_rival(tmp_path: Path):
     (tmp_path / "decent_dp").mkdir()
-    (tmp_path / "decent_dp" / "__init__.py").write_text("raise ImportError")
+    (tmp_path / "decent_dp" / "__init__.py").write_text("raise ImportError")  # in the workers' folder
     words = [*SCRIPT, *SHORT, "--hosts", "2", "--workers-per-host", "1", "--link", "200mbit"]
     variants = "none,ddp,one_peer_exponential,decent_dp:complete"
-    path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH", "")]))
-    result, output = measured([*words, "--variants", variants], tmp_path / "step.json", PYTHONPATH=path)
+    result, output = measured([*words, "--variants", variants], tmp_path / "step.json")
     none, ddp, ours = result["cases"]
     assert [case["variant"] for case in result["cases"]] == ["none", "ddp", "one_peer_exponential"]
     assert all(set(case) == KEYS for case in result["cases"])
@@ -85,7 +85,7 @@ def test_on_loopback_with_everything(tmp_path: Path):
 def test_an_interrupted_benchmark_leaves_nothing(tmp_path: Path):
     (tmp_path / "temporary").mkdir()
     words = [
-        *(sys.executable, SCRIPT[1]),  # the hosts are named for the process itself
+        *SCRIPT,
         *SHORT,
         "--hosts",
         "2",
@@ -103,16 +103,18 @@ def test_an_interrupted_benchmark_leaves_nothing(tmp_path: Path):
             start_new_session=True,
         )  # fmt: skip
     until = time.monotonic() + 120
-    port = Path(f"/sys/class/net/hfd{front.pid}p0/statistics/rx_bytes")
+    pid = wait_until(lambda: find_fork(front.pid)).pid  # the hosts are named for it
+    port = Path(f"/sys/class/net/hfd{pid}p0/statistics/rx_bytes")
     while not port.exists() or int(port.read_text()) < 2_000_000:  # in the middle of it
         assert time.monotonic() < until and front.poll() is None, (tmp_path / "log").read_text()
         time.sleep(0.1)
     workers = [item for item in psutil.Process(front.pid).children() if "hf_decentral.cli" in item.cmdline()]
     assert len(workers) == 2
+    workers += [find_fork(worker.pid) for worker in workers]
     front.send_signal(signal.SIGINT)
     assert front.wait(60) == 130
     assert not [worker for worker in workers if worker.is_running()]
-    assert not left_by(front.pid)
+    assert not left_by(pid)
     assert not os.listdir(tmp_path / "found")
     left = [name for name in os.listdir(tmp_path / "temporary") if not name.startswith("torchinductor_")]
     assert not left  # but for the cache that torch keeps for everybody

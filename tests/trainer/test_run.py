@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -135,11 +135,11 @@ def test_a_script_finds_what_python_gives_it_and_our_trainers(
     monkeypatch: pytest.MonkeyPatch, named: list[str], code: int
 ) -> None:
     root = EXAMPLES.parents[2]
-    monkeypatch.setenv("PYTHONPATH", str(root))
+    monkeypatch.setenv("PYTHONPATH", str(root), prepend=os.pathsep)
     monkeypatch.chdir(root if named[0] == "-m" else EXAMPLES.parent)
     ours = surroundings(PYTHON, "-m", "hf_decentral.run", *named, code=code)
     # without the last word: what python itself makes of an interrupt is a signal
-    theirs = surroundings(sys.executable, *named[:-1], code=3)
+    theirs = surroundings(PYTHON, *named[:-1], code=3)
     assert [f"Decentralized{name}" for name in theirs.pop("names")] == ours.pop("names")
     assert ours["argv"].pop() == named[-1]
     assert ours == theirs
