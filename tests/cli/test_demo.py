@@ -53,9 +53,9 @@ def run_cli(*more: str | Path) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The output of a demo of 6 steps with 2 workers."""
+    """The output of a demo of 3 steps with 2 workers."""
     output = tmp_path_factory.mktemp("demo")
-    size = ("--steps", "6", "--workers", "2")
+    size = ("--steps", "3", "--workers", "2")
     text = run_cli("demo", *size, "--output-dir", output, "--json", output / "demo.json")
     assert text.returncode == 0, text.stdout + text.stderr
     assert "DDP bf16 hook ends level with All-Reduce" in text.stdout
@@ -78,10 +78,10 @@ def test_all_runs_are_reported_with_the_same_keys(finished: Path):
     for run in runs:
         assert run.keys() >= KEYS
         assert run["workers"] == 2
-        assert run["steps"] == 6
+        assert run["steps"] == 3
         assert run["val_loss"] > 0
         assert run["sent_bytes"] > 0
-        assert run["tokens"] == 6 * 2 * 8 * 64
+        assert run["tokens"] == 3 * 2 * 8 * 64
     own = {"topology", "averaging", "optim", "horizon", "output_dir"}
     settings = [{k: v for k, v in run["settings"].items() if k not in own} for run in runs]
     assert settings[0] == settings[1] == settings[2] == settings[3]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import pytest
 import torch
 
@@ -32,11 +34,17 @@ def layouts(workers: int) -> list[Hosts]:
     return [None, [0] * workers, halves, quarters, uneven]
 
 
+@cache
+def periods(name: str, workers: int) -> set[tuple[Round, ...]]:
+    """The distinct periods over all layouts; most topologies have the same on any hosts."""
+    return {some(build(name, workers, hosts)) for hosts in layouts(workers)}
+
+
 @pytest.mark.parametrize("name", TABLE)
 def test_weights_are_doubly_stochastic_and_rows_sorted(name: str) -> None:
     def check(workers: int) -> None:
-        for hosts in layouts(workers):
-            for round in some(build(name, workers, hosts)):
+        for period in periods(name, workers):
+            for round in set(period):
                 m = round.matrix()
                 ones = torch.ones(workers, dtype=torch.float64)
                 assert torch.allclose(m.sum(0), ones, atol=1e-12, rtol=0)
@@ -51,10 +59,9 @@ def test_weights_are_doubly_stochastic_and_rows_sorted(name: str) -> None:
 @pytest.mark.parametrize("name", TABLE)
 def test_differences_shrink_over_a_period(name: str) -> None:
     def check(workers: int) -> None:
-        for hosts in layouts(workers):
-            topology = build(name, workers, hosts)
+        for period in periods(name, workers):
             product = torch.eye(workers, dtype=torch.float64)
-            for round in some(topology):
+            for round in period:
                 product = round.matrix() @ product
             assert spectral_radius(product - 1.0 / workers) < 1 - 1e-6
 
