@@ -209,11 +209,8 @@ def list_candidates(
     left_out |= _explain_unusable_formats(measured, names or (), averagings or ())
     for name, topology in _build_topologies(measured, names, left_out):
         for averaging in tried:
-            if (
-                averaging != PLAIN
-                and averagings is None
-                and not is_worth_compressing(topology, measured, averaging)
-            ):
+            optional = averaging != PLAIN and averagings is None
+            if optional and not is_worth_compressing(topology, measured, averaging):
                 continue
             try:
                 plan = make_plan(

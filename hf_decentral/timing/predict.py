@@ -110,22 +110,12 @@ def predict_candidates(
         prices: the user's step ratios.
     """
     rows: list[Prediction] = []
+    bounds = [shift_by_uncertainty(measured, sign, sign) for sign in (-1, 1) if interval]
     for candidate in candidates:
-        simulated = build_method(measured, candidate)
-        times = simulate_timing(
-            _with_sent_bytes(measured, candidate), simulated, _choose_step_count(measured)
-        )
-        own = (
-            candidate.rounds is not None
-            or simulated.coding is not None
-            or simulated.bucket_bytes == DDP_BUCKET
-        )
-        step = times.step_seconds
-        ends = (
-            [predict_step_time(shift_by_uncertainty(measured, off, off), candidate) for off in (-1, 1)]
-            if interval
-            else []
-        )
+        method = build_method(measured, candidate)
+        times = simulate_timing(_with_sent_bytes(measured, candidate), method, _choose_step_count(measured))
+        tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
+        step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
         hours = None if steps is None else steps * step / 3600
         ratio = get_step_ratio(candidate.topology, candidate.averaging, prices)
         mixes, problem = _assess_mixing(measured, candidate)
@@ -144,7 +134,7 @@ def predict_candidates(
             mark=problem,
             steps_to_same_loss=ratio,
             hours_to_same_loss=None if hours is None else ratio * hours,
-            ddp_bucket_mb=None if own else round(simulated.bucket_bytes / MIB),
+            ddp_bucket_mb=round(method.bucket_bytes / MIB) if tuned else None,
         )
         rows.append(row)
     return rows
