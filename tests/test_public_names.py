@@ -13,6 +13,7 @@ NAMES = {
     "AccumAdam",
     "AccumAdamW",
     "QuantizedAllReduce",
+    "CodedAllReduce",
     "DecentralizedError",
     "DecentralizedPlugin",
     "DecentralizedSeq2SeqTrainer",

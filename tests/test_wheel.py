@@ -48,7 +48,9 @@ def test_it_holds_its_license_and_no_tests(unpacked: Path):
 
 
 def test_the_demo_finds_its_script_inside(unpacked: Path, tmp_path: Path):
-    ask = "from hf_decentral.experiments import catalog; print(catalog.find_bundled_file('scripts', 'pretrain_gpt2.py'))"
+    ask = (
+        "import hf_decentral.experiments.catalog as c; print(c.find_bundled_file('scripts/pretrain_gpt2.py'))"
+    )
     results = subprocess.run(
         [sys.executable, "-c", ask],
         cwd=tmp_path,

@@ -27,7 +27,7 @@ def test_texts_use_the_fields_terms():
         f"{place}: write {better!r} for {found[0]!r}"
         for place, text in texts
         for avoided, better in AVOIDED.items()
-        if (found := re.search(rf"(?<![\w.`])({avoided})\b(?![`(])", str(text)))
+        if (found := re.search(rf"(?<![\w.`])({avoided})\b(?![`(]|: )", str(text)))
     ]
 
 

@@ -2,10 +2,10 @@
 
 Computing the consensus distance costs as many bytes as an exchange; a sketch of it costs two kilobytes. With
 random signs ``a`` and a worker's parameters split into rows of ``SKETCH_WIDTH``, ``s_i = sum_r a_r x_i[r]``
-is linear in ``x_i``, and the expectation of ``mean_i ||s_i - mean s||^2`` is the squared consensus distance (a
-random projection; its relative standard error is at most ``sqrt(2 / SKETCH_WIDTH)`` for evenly spread
-differences). Averaging ``s_i`` and ``||s_i||^2`` over the workers overlaps with compute, so each decision uses the
-parameters of one step ago, and is the same on every worker.
+is linear in ``x_i``, and the expectation of ``mean_i ||s_i - mean s||^2`` is the squared consensus distance
+(a random projection; its relative standard error is at most ``sqrt(2 / SKETCH_WIDTH)`` for evenly spread
+differences). Averaging ``s_i`` and ``||s_i||^2`` over the workers overlaps with compute, so each decision
+uses the parameters of one step ago, and is the same on every worker.
 """
 
 from __future__ import annotations

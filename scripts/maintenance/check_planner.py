@@ -19,7 +19,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-import yaml
 from rich.console import Console
 from rich.table import Table
 from tqdm import tqdm
@@ -29,6 +28,7 @@ from hf_decentral import pictures, plan
 from hf_decentral.bench.variants import TABLE
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.strategy import ALLREDUCE
+from hf_decentral.files import read_config_value
 from hf_decentral.timing import measured
 from hf_decentral.timing.planning import TIE_RATIO, pick_best
 from hf_decentral.timing.predict import Prediction
@@ -256,7 +256,7 @@ def plot_results(clusters: dict[str, ClusterResult], path: Path) -> None:
 def main() -> None:
     """Measure the clusters that have no result yet, and report all results."""
     arguments: Arguments = HfArgumentParser(Arguments, description=__doc__).parse_args_into_dataclasses()[0]
-    cases = yaml.safe_load(Path(arguments.plan).read_text(encoding="utf-8"))
+    cases = read_config_value(Path(arguments.plan))
     numbers = range(len(cases)) if arguments.only is None else arguments.only
     if wrong := [number for number in numbers if not 0 <= number < len(cases)]:
         sys.exit(f"--only {wrong}: {arguments.plan} has clusters 0 to {len(cases) - 1}")

@@ -69,12 +69,12 @@ SPECIAL: Mapping[str, tuple[Line, ...]] = {
 
 
 def lines(name: str) -> tuple[Line, ...]:
-    """What the picture of a page compares."""
+    """Return the curves that the plot of an algorithm's page compares."""
     return SPECIAL.get(name) or (Line(name, name), Line("dpsgd", "dpsgd"), MEAN)
 
 
 def problem(name: str | None) -> Problem:
-    """The problem of that name; None: digits where they are there."""
+    """Build the problem of that name; by default digits, if their data is present."""
     if name is not None:
         return problems.build(name, seed=SEED)
     try:

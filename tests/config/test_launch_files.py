@@ -11,6 +11,7 @@ from hf_decentral.config import sources
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
+from hf_decentral.plugin import devices
 from hf_decentral.plugin.devices import use_cpu
 from tests.scripts.launches import CONFIGS
 
@@ -21,7 +22,8 @@ HEAD = "distributed_type: MULTI_GPU\nmpirun_config:\n  "
 def path(tmp_path, monkeypatch):
     warn_once.cache_clear()
     monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setattr(sources, "find_launcher_config", lambda: tmp_path / "launch.yaml")
+    for module in (sources, devices):
+        monkeypatch.setattr(module, "find_launcher_config", lambda: tmp_path / "launch.yaml")
     return tmp_path / "launch.yaml"
 
 
