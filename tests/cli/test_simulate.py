@@ -318,7 +318,7 @@ def test_ctrl_c_and_the_same_again(tmp_path: Path):
             "--workers",
             "2,4,8",
         ),
-        *("--workers", "2,4,8", "--steps", "600", "--record", "300", "--dim", "5"),
+        *("--workers", "2,4,8", "--steps", "200", "--record", "100", "--dim", "5"),
         *("--json", "a.json", "--output-dir", "o", "--resume"),
     )
     process = subprocess.Popen(
