@@ -24,7 +24,8 @@ _TRIAL_STEPS = 2  # a gossiping host first exchanges in its second step
 
 
 class Reachability:
-    """This host's store, and its connection tests of the others' stores.
+    """Tests whether this host can connect to the other hosts' TCPStores, and serves its own for
+    their tests.
 
     Args:
         notify: called when a test has ended.
@@ -42,7 +43,7 @@ class Reachability:
         self._stores.append(store)  # a group may be forming on an earlier one
 
     def update(self, everybody: Sequence[Status]) -> None:
-        """Start the tests between newcomers and all others, and publish those that have ended."""
+        """Start connection tests between joining hosts and all others, and publish the finished results."""
         me = self._status
         others = [host for host in everybody if host.name != me.name and host.run == me.run]
         self._leave_loopback(others)
@@ -58,7 +59,7 @@ class Reachability:
         self.publish()
 
     def publish(self) -> None:
-        """Put the outcomes into the status."""
+        """Write the results of finished connection tests into the status that the other hosts read."""
         self._status.reached = {store: test[0] for store, test in self._tests.items() if test}
 
     def _test_connection(self, store: str, outcome: list[str]) -> None:
@@ -74,7 +75,10 @@ class Reachability:
         self._notify()
 
     def _leave_loopback(self, others: Sequence[Status]) -> None:
-        """Move to the interface that leads to the others, if this host knows the lighthouse as localhost."""
+        """Move this host's TCPStore from a loopback address to the interface that routes to the other hosts.
+
+        This is needed on the host that was given the lighthouse's address as localhost.
+        """
         if not on_loopback(self._status) or os.environ.get("GLOO_SOCKET_IFNAME"):
             return
         for host in sorted(others, key=lambda host: (not host.committed, host.name)):
@@ -87,12 +91,12 @@ class Reachability:
                         return
 
     def close(self) -> None:
-        """Close the stores."""
+        """Close the TCPStore servers that this host has opened."""
         self._stores.clear()
 
 
 class JoinRecord:
-    """Counts the failed joins of each slot, since a host that is restarted has a new name."""
+    """Counts failed attempts to join the run, by slot (host index), since a restarted host has a new name."""
 
     def __init__(self, config: ElasticConfig, status: Status) -> None:
         self._status, self._refusal_seconds = status, REFUSAL_TIMEOUTS * config.comm_timeout
@@ -100,20 +104,26 @@ class JoinRecord:
         self._joined_at: dict[int, int] = {}
 
     def count_failure(self, slots: Iterable[int]) -> None:
-        """Note that a group with these joiners could not be formed."""
+        """Count one failed join for each of these slots (host indices)."""
         now = time.monotonic()
         self._failures = self._failures | {s: (self._failures.get(s, (0, now))[0] + 1, now) for s in slots}
 
     def begin_trial(self, slots: Iterable[int], step: int) -> None:
-        """Note that hosts have the state. Their join still fails if they are lost in their first steps."""
+        """Record that these hosts joined at ``step``; losing one in its first steps counts as a
+        failed join.
+        """
         self._joined_at |= dict.fromkeys(slots, step)
 
     def on_trial(self, slot: int) -> bool:
-        """Return whether a host has only just joined."""
+        """Return whether the host in this slot joined so recently that losing it would count as a failed
+        join.
+        """
         return slot in self._joined_at
 
     def review_trials(self, step: int, live: Collection[int]) -> None:
-        """End the trial of hosts that were lost, or have trained."""
+        """Count a failed join for each just-joined host that is not in ``live``, and stop watching those that
+        have survived their first steps.
+        """
         self.count_failure(slot for slot in self._joined_at if slot not in live)
         self._joined_at = {
             s: at for s, at in self._joined_at.items() if s in live and step < at + _TRIAL_STEPS
@@ -123,7 +133,10 @@ class JoinRecord:
         }
 
     def publish(self) -> None:
-        """Put the counts into the status. A slot that has been refused long enough gets one more try."""
+        """Write the counts of failed joins into the status that the other hosts read.
+
+        A slot that has been refused long enough gets one more try.
+        """
         expired = time.monotonic() - self._refusal_seconds
         self._status.failed_joins = {
             str(slot): min(count, MAX_FAILED_JOINS - (last < expired))

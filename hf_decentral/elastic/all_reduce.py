@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 class _GradientHooks:
-    """Passes gradients from autograd's or DDP's hooks to the mean of the backward pass under way."""
+    """Autograd and DDP hooks that hand each gradient to the average between hosts during backward."""
 
     def __init__(self) -> None:
         self.mean: GradientMean | None = None
@@ -66,7 +66,9 @@ class ElasticAllReduce(ElasticHandler):
         self._step, self._losses = 0, list[Tensor]()
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
-        """Send each bucket on as soon as it is averaged inside the host."""
+        """Register a DDP hook that sends each gradient bucket to the other hosts once this host has averaged
+        it.
+        """
         if self.config.workers > 1:  # launchers also wrap a single process, where autograd's hooks send
             model.register_comm_hook(self._gradient_hooks, comm_hook)
 
@@ -83,7 +85,7 @@ class ElasticAllReduce(ElasticHandler):
             ]
 
     def begin_step(self, step: int) -> None:
-        """Admit new hosts, and expect the gradients of a new step."""
+        """Admit hosts that wait to join, and reset the record of losses and gradients for a new step."""
         super().begin_step(step)
         self._reduced = self._queued = False
         self._step, self._losses = step, []
@@ -102,12 +104,15 @@ class ElasticAllReduce(ElasticHandler):
         return self._run_on_first_process(lambda: self._membership.collective(attempt))
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
-        """Keep the loss, whose mean over all hosts is sent with the gradients."""
+        """Record the loss, so that it is averaged over the hosts together with the gradients."""
         self._losses.append(loss.detach().float().mean())
 
     @contextmanager
     def backward(self, syncs: bool) -> Iterator[None]:
-        """Average the gradients, so that clipping and the loss scaler see the mean."""
+        """Wrap a backward pass and, if ``syncs``, average the gradients over the hosts before it returns.
+
+        Gradient clipping and the loss scaler then see the mean.
+        """
         syncs = syncs and all(getattr(model, "require_backward_grad_sync", True) for model in self.models)
         with super().backward(syncs):
             overlaps = syncs and self._overlaps and self._host.leads
@@ -138,7 +143,9 @@ class ElasticAllReduce(ElasticHandler):
         return mean.apply(), mean_loss, any(note.wants_check for note in mean.notes)
 
     def _average_after_extra_backward(self, _: Tensor) -> None:
-        """Average again after a further, plain ``loss.backward()``, as in adversarial training."""
+        """Average the gradients again if the script calls a plain ``loss.backward()`` after they were
+        averaged, as in adversarial training.
+        """
         if self._in_backward or self._queued or not self._reduced:
             return
         self._queued, engine = True, Variable._execution_engine
@@ -184,7 +191,10 @@ class ElasticAllReduce(ElasticHandler):
             )
 
     def find_drifted_processes(self) -> list[int]:
-        """Compare this host's processes now, and all hosts in the next step, since each host saves alone."""
+        """Return the ranks on this host whose weights have drifted from the others'. Collective.
+
+        Also schedules a comparison between all hosts for the next step, since each host saves alone.
+        """
         self.request_replica_check()
         return super().find_drifted_processes()
 
@@ -193,7 +203,9 @@ class ElasticAllReduce(ElasticHandler):
         self._wants_check = True
 
     def _repair_replicas(self) -> None:
-        """Give all processes the weights of the lowest slot, if they differ. Collective."""
+        """Overwrite weights that differ between processes or hosts with those of the first live host.
+        Collective.
+        """
         own = replicas.compute_fingerprints(self._params.values())
         inside = replicas.find_drift(self._params, self.gather(own))
         if inside and self._host.leads:

@@ -24,5 +24,5 @@ class Buffers:
         ]
 
     def tensors(self) -> list[Tensor]:
-        """Return the buffers that the models have now."""
+        """Return the models' current persistent buffer tensors."""
         return [getattr(module, name) for module, name in self._places]

@@ -15,13 +15,18 @@ Chunk = list[tuple[Tensor, Tensor]]
 
 
 def new_buffers(count: int, tensors: Iterable[Tensor]) -> Tensor:
-    """Return ``count`` buffers as rows, pinned if any of the tensors is on a GPU."""
+    """Allocate ``count`` CPU transfer buffers as the rows of a uint8 tensor, pinned if any of ``tensors`` is
+    on a GPU.
+    """
     pinned = any(tensor.is_cuda for tensor in tensors)
     return torch.zeros(count, CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned)
 
 
 def _split_tensor(tensor: Tensor) -> Iterator[Tensor]:
-    """Yield views that fit a buffer. They follow from the shape alone, since hosts' strides may differ."""
+    """Split a tensor into views of at most ``CHUNK_BYTES`` each.
+
+    The split depends only on the shape, since strides may differ between hosts.
+    """
     if tensor.nbytes <= CHUNK_BYTES:
         yield tensor
     elif rows := CHUNK_BYTES // tensor[0].nbytes:
@@ -32,7 +37,10 @@ def _split_tensor(tensor: Tensor) -> Iterator[Tensor]:
 
 
 def cut_chunks(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
-    """Yield the used bytes of each buffer in turn, and what belongs in them. Copies nothing."""
+    """Lay tensors out in fixed-size transfer buffers, which are reused in turn, without copying any data.
+
+    Yields the used bytes of each buffer, and pairs of a tensor slice and its view in that buffer.
+    """
     chunk: Chunk = []
     number = end = 0
     for part in (part for tensor in tensors if tensor.numel() for part in _split_tensor(tensor.detach())):

@@ -9,7 +9,8 @@ from hf_decentral.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 
 @dataclass(frozen=True)
 class ElasticConfig:
-    """The lighthouse's address, this host's slot, and the deadlines.
+    """Settings of fault-tolerant training: the coordinator's (lighthouse's) address, this host's index, and
+    timeouts.
 
     Attributes:
         lighthouse: ``HOST[:PORT]``.
@@ -27,5 +28,5 @@ class ElasticConfig:
 
     @property
     def majority(self) -> int:
-        """The fewest hosts that may train."""
+        """The smallest number of live hosts with which training continues: more than half of all."""
         return self.slots // 2 + 1

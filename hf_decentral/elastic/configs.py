@@ -22,7 +22,9 @@ _COMPARED_ROWS = 64
 
 
 def describe_configs(model: nn.Module) -> dict[str, str]:
-    """Return the fields of the transformers and PEFT configurations in a model, by subject."""
+    """Return the fields of a model's transformers and PEFT configs as ``{label: text}``, to compare between
+    hosts.
+    """
     configs: dict[int, Any] = {}
     for module in model.modules():
         own = vars(module)
@@ -42,7 +44,7 @@ def describe_configs(model: nn.Module) -> dict[str, str]:
 
 
 def digest(value: Any) -> str:
-    """Return a short hash of a value that JSON can hold."""
+    """Return a short hash of a JSON-serializable value."""
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:8]
 
 
@@ -58,12 +60,15 @@ def _format_value(value: Any) -> str:
 
 
 def _to_comparable(value: Any) -> Any:
-    """Return a form that is equal in all processes: sets are unordered, and objects print addresses."""
+    """Convert a value that JSON cannot encode to a form that is equal in all processes: a set to a sorted
+    list, any other object to its class name.
+    """
     return sorted(map(str, value)) if isinstance(value, set | frozenset) else type(value).__name__
 
 
 def describe_rows(dataset: Any) -> dict[str, str]:
-    """Return a hash of some rows' stored token ids, if there are any.
+    """Return ``{label: hash}`` of the token ids in sampled dataset rows, to check that hosts have the same
+    data; empty without an ``input_ids`` column.
 
     Slots overlap if hosts shuffle or split the data differently. Other columns may hold local paths, and
     transforms and other kinds of dataset may be random, so those are not compared.

@@ -25,7 +25,9 @@ _MAX_RECOVERIES = 3  # from weights that are not finite, without a good step bet
 
 
 class ElasticGossip(ElasticHandler):
-    """Gossip over the live hosts. Each has its own weights, and waits only for its neighbours."""
+    """Fault-tolerant gossip: each live host keeps its own weights and averages them with its neighbours'
+    only.
+    """
 
     measures_distance = False  # hosts come and go
     _round: tuple[Group, Job] | None = None
@@ -33,7 +35,7 @@ class ElasticGossip(ElasticHandler):
     _recoveries = _steps_since_recovery = 0
 
     def begin_step(self, step: int) -> None:
-        """Admit new hosts, and start to send the weights."""
+        """Admit hosts that wait to join, and start sending this host's weights to its neighbours."""
         self._before_update()  # the loss scaler may have skipped the last update
         super().begin_step(step)
         self._due = True
@@ -51,7 +53,10 @@ class ElasticGossip(ElasticHandler):
                 self._round = group, group.run(partial(_exchange_weights, group, round, own, Staging(own)))
 
     def _check_finite(self, step: int) -> None:
-        """Leave the run rather than spread NaN. Joining again replaces the weights and the moments."""
+        """Leave the run and raise if this host's weights are not finite, so that NaN does not spread.
+
+        Joining again replaces the weights and the optimizer state.
+        """
         if _is_finite(list(self._params.values())):
             self._steps_since_recovery += 1
             return
@@ -81,7 +86,10 @@ class ElasticGossip(ElasticHandler):
 
     @torch.no_grad()
     def _combine(self) -> bool:
-        """Apply the round under way, whole or not at all; return whether the weights changed."""
+        """Wait for the neighbours' weights and mix them into this host's; return whether the weights changed.
+
+        If the exchange fails, nothing of it is applied.
+        """
         round, self._round = self._round, None
         if round is None or round[0] is not self._membership.group:
             return False
@@ -119,7 +127,10 @@ class ElasticGossip(ElasticHandler):
 
     @torch.no_grad()
     def _average_over_hosts(self) -> None:
-        """Average the weights over the hosts on which they are finite; an extra element counts those."""
+        """Replace the weights by their mean over the hosts whose weights are finite.
+
+        One extra element in the reduced vector counts those hosts.
+        """
         membership, params = self._membership, self._averaged_tensors()
         if not (finite := _is_finite(list(self._params.values()))):
             logger.warning("The weights of slot %d are not finite; the mean omits them.", self.elastic.slot)
@@ -135,7 +146,9 @@ class ElasticGossip(ElasticHandler):
 
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
-        """Hold the mean of the live hosts, and restore this host's weights afterwards. Collective."""
+        """Replace the weights by their mean over the live hosts inside a ``with`` block, then restore them.
+        Collective.
+        """
         if self._averaged or not self.joined:
             yield model
             return
@@ -152,7 +165,11 @@ class ElasticGossip(ElasticHandler):
 
 
 def _exchange_weights(group: Group, round: Round, own: Tensor, staging: Staging) -> Tensor:
-    """Return ``sum_j w_ij (x_j - x_i)``. Differences keep the mean of all hosts, also in bf16."""
+    """Exchange weights with this round's neighbours, and return the update to add to this host's weights.
+
+    The update is the sum of ``mixing weight * (neighbour's weights - own)``. Adding differences preserves the
+    mean of all hosts, also in bf16.
+    """
     with staging.on_side_stream():
         sent, size = staging.to_cpu(own), choose_chunk_size(len(own))
         received = {peer: staging.empty(len(own), dtype=own.dtype) for peer in round.senders(group.rank)}

@@ -28,7 +28,7 @@ class HostNote(NamedTuple):
 
 
 class GradientMean:
-    """Reduces copies of the gradients on one group. The originals stay intact for another attempt.
+    """Averages copies of the gradients over one group of hosts, so that the originals survive for a retry.
 
     Quantization residuals end with the group: after a failed exchange they would count a gradient twice.
 
@@ -88,7 +88,11 @@ class GradientMean:
         self._jobs: list[Job] = []
 
     def offer(self, name: str, gradient: Tensor | None, ready: Job | None = None) -> None:
-        """Take a gradient, final once ``ready`` returns, and send the chunks that it completes."""
+        """Queue a parameter's gradient for averaging, and start to reduce every chunk whose gradients are all
+        queued.
+
+        ``ready``, if given, blocks until the gradient's values are final.
+        """
         self.stale |= name in self._offered
         if self.stale:
             return
@@ -115,7 +119,9 @@ class GradientMean:
         yield from steps
 
     def finish(self, note: HostNote) -> list[Job]:
-        """Send what backward has not offered, and return all jobs of this step."""
+        """Queue the gradients that backward has not queued, send ``note``, and return this step's pending
+        reductions.
+        """
         for name, p in self._params.items():
             if name not in self._offered:
                 self.offer(name, p.grad)
@@ -134,7 +140,9 @@ class GradientMean:
 
     @torch.no_grad()
     def apply(self) -> list[str]:
-        """Replace the gradients by their means, and return the names of those that exist."""
+        """Replace the gradients by their means over the hosts; return the names of the parameters that got
+        one.
+        """
         if self._reduction is not None:
             self._reduction.end_step(self._reduction.checksum)
         names = [name for name, used in zip(self.means, self.used, strict=True) if used]

@@ -32,17 +32,21 @@ _CHUNK_BYTES = 1 << 20  # the deadline applies to each, so a slow link is not ta
 
 
 class GroupBroken(Exception):
-    """A member was lost or has left. Never reaches the user: the hosts form a new group."""
+    """Raised when a host of the current group fails or leaves. Handled internally by forming a new group."""
 
 
 class Tag(IntEnum):
-    """Message tags. A reduction also uses the next number, for its second hop."""
+    """Gloo send/recv tags, one for each kind of message. A reduction also uses ``tag + 1``, for its
+    all-gather.
+    """
 
     GRADIENTS, MEAN, ROUND, BARRIER, STATE, END, BUFFERS, SMALL, UNANSWERED = range(0, 18, 2)
 
 
 def own_address(lighthouse: str) -> str:
-    """Return the address on GLOO_SOCKET_IFNAME, or else the one from which the lighthouse is reached."""
+    """Return this host's IP address for gloo: that of ``GLOO_SOCKET_IFNAME``, or else the one that routes to
+    the lighthouse (torchft's coordinator).
+    """
     interface = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
     try:
         if interface:
@@ -75,7 +79,10 @@ def _translate_gloo_errors() -> Iterator[None]:
 
 
 def _start_job(lane: BackgroundThread, work: Callable[[], Any]) -> Job:
-    """Start work on a thread. A failure is kept as text, since its traceback would keep buffers alive."""
+    """Run ``work`` on a background thread, and return a function that waits for its result.
+
+    GroupBroken is kept as text until then, since its traceback would keep buffers alive.
+    """
 
     def attempt() -> tuple[Any, str | None]:
         try:
@@ -95,7 +102,9 @@ def _start_job(lane: BackgroundThread, work: Callable[[], Any]) -> Job:
 
 
 class _PendingHop(NamedTuple):
-    """A hop under way, and the posted receives of the next one."""
+    """The pending sends and receives of one phase of a reduction, and the receives posted early for
+    the next.
+    """
 
     works: list[Any]
     received: Tensor
@@ -103,7 +112,8 @@ class _PendingHop(NamedTuple):
 
 
 class Group:
-    """The connections of one set of hosts. Blocking calls run in threads, so that training can abandon them.
+    """A gloo process group of the live hosts. Blocking calls run in threads, so that training can abandon
+    them.
 
     Gloo sends nothing until the receiver has announced its buffer, which costs half a round trip. Barriers
     and second hops therefore post their receives ahead of time.
@@ -123,7 +133,9 @@ class Group:
         self._lanes = [BackgroundThread() for _ in range(3)]
 
     def connect(self, store: str, name: str, address: str) -> None:
-        """Connect to the other members. Blocks."""
+        """Connect to the other hosts through the TCPStore at ``store``, and block until gloo's group is
+        formed.
+        """
         gloo: Any = ProcessGroupGloo
         with _translate_gloo_errors():
             options = gloo._Options()
@@ -135,11 +147,15 @@ class Group:
             self._gloo = None
 
     def run(self, work: Callable[[], Any]) -> Job:
-        """Start work in the background, after what was started before."""
+        """Queue ``work`` on the group's background thread, and return a function that waits for its
+        result.
+        """
         return _start_job(self._lanes[0], work)
 
     def post(self, tag: int, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
-        """Start to receive and send contiguous CPU tensors."""
+        """Start non-blocking receives and sends of ``(rank, contiguous CPU tensor)`` pairs; return their work
+        handles.
+        """
         if (gloo := self._gloo) is None:
             raise GroupBroken("the group was closed")
         with _translate_gloo_errors():
@@ -150,7 +166,9 @@ class Group:
         return works
 
     def finish(self, works: list[Any], timeout: float | None = None) -> None:
-        """Block until what :meth:`post` started is done."""
+        """Block until the given sends and receives have completed; raise GroupBroken if one fails or times
+        out.
+        """
         with _translate_gloo_errors():
             while works:
                 if self._closed:
@@ -167,7 +185,9 @@ class Group:
         self.finish(works + self.post(tag, outbox=own), timeout)
 
     def gather(self, own: Tensor) -> Job:
-        """Start to gather a small CPU tensor. The job returns ``[size, *shape]``, in the order of ranks."""
+        """Start an all-gather of a small CPU tensor; return a function that waits for all tensors, stacked by
+        rank.
+        """
 
         def exchange() -> Tensor:
             every = torch.stack([own] * self.size)
@@ -178,7 +198,10 @@ class Group:
         return self.run(exchange)
 
     def broadcast(self, tensors: Sequence[Tensor], tag: Tag) -> Job:
-        """Start to send the first member's tensors. The job returns its values on the CPU; there, None."""
+        """Start to broadcast rank 0's tensors, and return a function that waits for the result.
+
+        The result is CPU copies of those tensors, or None on rank 0.
+        """
         if self.rank:
             data = torch.empty(sum(t.nbytes for t in tensors), dtype=torch.uint8, device="cpu")
         else:
@@ -196,7 +219,11 @@ class Group:
         return self.run(transfer)
 
     def reduce(self, steps: Steps, tag: Tag, like: Tensor | None = None) -> Job:
-        """Start a gather, or a scatter and a gather of equal size. Each stage has a thread, for overlap.
+        """Run the exchanges that the generator ``steps`` yields in the background; return a function that
+        waits for them.
+
+        They are a gather, or a scatter and a gather of equal size. Each stage has its own thread, so that
+        successive reductions overlap.
 
         Args:
             like: a tensor on the device on which the steps compute; None is the CPU.
@@ -233,7 +260,11 @@ class Group:
         return self.post(tag, [(peer, received[peer]) for peer in self.peers]), received
 
     def probe(self, peer: int) -> list[Any]:
-        """Raise GroupBroken unless connected to a peer. Gloo does not wake a receive that is half done."""
+        """Test the connection to a peer by posting a receive that is never answered; raise GroupBroken if it
+        is closed.
+
+        Gloo does not report a closed connection to a receive that is half done.
+        """
         return self.post(Tag.UNANSWERED, [(peer, torch.zeros(1))])
 
     def close(self) -> None:
@@ -248,12 +279,18 @@ class Group:
 
 
 def choose_plain_chunk_size(values: Tensor, hosts: int) -> int:
-    """Return a chunk length that needs no padding."""
+    """Return the elements per chunk of an unquantized All-Reduce: a multiple of ``hosts``, to avoid
+    padding.
+    """
     return choose_chunk_size(len(values), values.is_cpu) // hosts * hosts
 
 
 def mean_steps(values: Tensor, hosts: int, wire: torch.dtype) -> Steps:
-    """Replace a vector by its mean over the hosts, bitwise equal on all of them."""
+    """Yield the scatter and gather exchanges that replace ``values`` by its mean over the hosts, sent as
+    dtype ``wire``.
+
+    The result is bitwise equal on all hosts.
+    """
     own = values.to(wire)
     if missing := -len(values) % hosts:
         own = torch.nn.functional.pad(own, (0, missing))

@@ -64,13 +64,18 @@ class ElasticHandler(SyncHandler):
 
     @property
     def publishes(self) -> bool:
-        """Whether this is the live host with the lowest slot."""
+        """Whether this host writes the run's shared results: true on the live host with the lowest slot
+        (index).
+        """
         return self.slots[:1] == [self.elastic.slot]
 
     def iterate_steps(
         self, start: int, total: int, objects: Mapping[str, Any], same: Mapping[str, object]
     ) -> Iterator[int]:
-        """Join the run, and yield the steps that remain of it."""
+        """Join the run, yield each remaining step number below ``total``, and then finish the run.
+
+        ``objects`` is extra state to transfer, and ``same`` has values that must be equal on all hosts.
+        """
         for step in range(self.join(start, objects, {"the number of steps": total, **same}), total):
             if step == total - 1:
                 self.request_replica_check()
@@ -132,17 +137,21 @@ class ElasticHandler(SyncHandler):
         return {id(p) for optimizer in self.optimizers for p in get_params(optimizer) if p.requires_grad}
 
     def _register_hooks(self) -> None:
-        """Add the hooks of a subclass to ``_hooks``."""
+        """Register a subclass's own hooks when joining, and add their handles to ``_hooks``. Does nothing by
+        default.
+        """
 
     @_disable_dynamo
     def _run_before_update(self, *_: object) -> None:
         self._before_update()
 
     def _before_update(self) -> None:
-        """Run before the step of an optimizer."""
+        """Do a subclass's work just before each optimizer step. Does nothing by default."""
 
     def _run_on_first_process(self, work: Callable[[], T]) -> T:
-        """Run work that involves other hosts on the first process, and return its result on all."""
+        """Run ``work``, which communicates with other hosts, on this host's first process; return its result
+        on all local processes.
+        """
 
         def attempt() -> tuple[T | None, list[int], object]:
             try:
@@ -165,7 +174,9 @@ class ElasticHandler(SyncHandler):
         return cast(T, result)
 
     def begin_step(self, step: int) -> None:
-        """Admit waiting hosts. Call it before a step reads its data, while the state is consistent."""
+        """Admit hosts that wait to join. Call it before a step reads its data, while the training state is
+        consistent.
+        """
         if self._get_trained_ids() != set(map(id, self._params.values())):
             raise ParameterError(
                 f"parameters were frozen, unfrozen or added before step {step}",
@@ -178,7 +189,9 @@ class ElasticHandler(SyncHandler):
         self._membership.begin_step(step)
 
     def backward(self, syncs: bool) -> AbstractContextManager[None]:
-        """Refuse a loop that would train alone."""
+        """Return the context for a backward pass; raise if this host has not joined the run and would train
+        alone.
+        """
         if not self.joined:
             raise make_step_loop_error()
         return super().backward(syncs)
@@ -197,7 +210,9 @@ class ElasticHandler(SyncHandler):
         return self._run_on_first_process(lambda: self._membership.collective(attempt))
 
     def finish(self) -> None:
-        """End training together, so that all hosts have the final weights and agree on who publishes."""
+        """End training together with the other hosts, so that all have the final weights and agree on which
+        one writes the results.
+        """
         self._run_on_first_process(self._finish)
         self.leave()
 
@@ -235,7 +250,9 @@ class ElasticHandler(SyncHandler):
         super().reset()
 
     def read_counters(self) -> Counters:
-        """Return the traffic of this host, and what DDP would send among the live ones."""
+        """Return this host's bytes sent and seconds waited, and DDP's traffic factor for the same number of
+        workers.
+        """
         share = ring_traffic_factor(len(self.slots) * self.config.workers) if len(self.slots) > 1 else 0.0
         return Counters(self.sent_bytes, self.waited_seconds, share)
 

@@ -37,7 +37,9 @@ class _HostChannel:
 
 
 class Host:
-    """The processes of one host. Creating it is collective."""
+    """Shares results and tensors of a host's first process with its other processes. Creating it is
+    collective.
+    """
 
     def __init__(self, processes: int) -> None:
         self.leads = processes == 1 or dist.get_rank() == 0
@@ -45,7 +47,9 @@ class Host:
         self._group = dist.new_group(backend="gloo", timeout=timedelta(days=7)) if processes > 1 else None
 
     def lead(self, work: Callable[[], T]) -> T:
-        """Run work on the first process; all return its result or raise its error. Collective."""
+        """Run ``work`` on the host's first process; all its processes return the result or raise the error.
+        Collective.
+        """
         if self._group is None:
             return work()
         result, problem = None, None
@@ -62,7 +66,9 @@ class Host:
         return cast(T, result)
 
     def share(self, state: TrainingState, on_progress: Callable[[], None]) -> None:
-        """Give the other processes the state of the first one, which reports each chunk. Collective."""
+        """Copy the training state from the host's first process to its others, calling ``on_progress`` on the
+        first after each chunk. Collective.
+        """
         if self._group is None:
             return
         if self.leads:

@@ -45,7 +45,9 @@ def require_torchft() -> Any:
 
 
 def _load_extension() -> Any:
-    """Load the extension without its package, whose other modules fail with newer opentelemetry."""
+    """Import torchft's compiled extension without the torchft package, which fails with newer
+    opentelemetry.
+    """
     if _EXTENSION in sys.modules:
         return sys.modules[_EXTENSION]
     package = find_spec("torchft")
@@ -60,7 +62,10 @@ def _load_extension() -> Any:
 
 @contextmanager
 def serve(bind: str, heartbeat_timeout: float) -> Iterator[str]:
-    """Run a lighthouse in this process, and yield its address. Port 0 takes a free one."""
+    """Run a torchft lighthouse (the server that tracks live hosts) in this process, and yield its address.
+
+    Port 0 picks a free port.
+    """
     host, port = split_address(bind, "--bind")
     coordination = require_torchft()
     try:
@@ -84,7 +89,7 @@ def serve(bind: str, heartbeat_timeout: float) -> Iterator[str]:
 
 
 class Client:
-    """Sends one host's heartbeats, and reconnects when the lighthouse was unreachable."""
+    """One host's connection to the torchft lighthouse: sends heartbeats, and reconnects after an outage."""
 
     def __init__(self, address: str, name: str) -> None:
         self._connect = require_torchft().LighthouseClient

@@ -46,11 +46,13 @@ _ATTEMPTS, _NEWCOMER_ATTEMPTS, _ENDING_ATTEMPTS = 6, 3, 2  # so that the others 
 
 
 class EndedEarly(Exception):
-    """This host wants to finish, but a majority trains on. Never reaches the user."""
+    """Raised when this host has taken its last step but a majority of hosts still trains. Handled
+    internally.
+    """
 
 
 class Membership:
-    """This host's membership in the run: its present group, and the way to a new one.
+    """Keeps this host in a working group of hosts, and forms a new group when hosts fail or join.
 
     Args:
         run: what must be equal on all hosts, by subject.
@@ -94,7 +96,11 @@ class Membership:
         return self._sent_before + sum(self.group.sent_bytes)
 
     def join(self, step: int, saved: int) -> tuple[int, bool]:
-        """Enter with the state of ``step``; return the step to continue from, and whether the run is new."""
+        """Join the run with this host's state at ``step``; return the step to continue from, and whether the
+        run is new.
+
+        ``saved`` is the step of the results on this host's disk, which the run must not overwrite.
+        """
         self.status.step, self.status.saved, self._waiting_since = step, saved, time.monotonic()
         self.status.mixed, self._attempts = self._state.mixed, 0
         try:
@@ -106,7 +112,7 @@ class Membership:
         return self.status.step, self.status.committed[1] == 0
 
     def begin_step(self, step: int) -> None:
-        """Admit waiting hosts, and follow members that have left the group. Otherwise sends nothing."""
+        """Form a new group if hosts wait to join or a member has left. Otherwise communicates nothing."""
         if step != self.status.step:
             self.status.step, self._attempts = step, 0
         self._monitor.active_at = self._waiting_since = time.monotonic()
@@ -119,7 +125,9 @@ class Membership:
 
     @contextmanager
     def compiling(self) -> Iterator[None]:
-        """Return a context for long local work, for which the others wait up to ``join_timeout``."""
+        """Let the other hosts wait up to ``join_timeout`` for this one during a ``with`` block of long local
+        work.
+        """
         self._monitor.active_at = time.monotonic() + self.config.join_timeout - self.config.comm_timeout
         try:
             yield
@@ -131,7 +139,9 @@ class Membership:
         self._monitor.active_at = time.monotonic()
 
     def wait(self, jobs: Iterable[Job]) -> list[Any]:
-        """Return the results of the group's jobs; raise GroupBroken as soon as any member has given up."""
+        """Wait for the group's background jobs and return their results; raise GroupBroken as soon as a host
+        leaves.
+        """
         self._waiting_since = time.monotonic()
         try:
             return [self._wait_for_job(job) for job in jobs]
@@ -158,12 +168,14 @@ class Membership:
         return any(h.name in self._names and h.group != self.status.group for h in self._monitor.hosts)
 
     def slots_ahead(self) -> set[int]:
-        """Return the members that have begun a later step."""
+        """Return the slots (host indices) of the group's hosts that are at a later step than this one."""
         members = (host for host in self._monitor.last_seen if host.name in self._names)
         return {host.slot for host in members if host.step > self.status.step}
 
     def withdraw(self) -> None:
-        """Give up this host's state, so that the next :meth:`join` receives that of the others."""
+        """Leave the group and mark this host's training state as outdated, so that the next :meth:`join`
+        receives another host's.
+        """
         self.status.committed, self.status.prepared, self.slots = [], [], []
         self.group.close()
 
@@ -172,7 +184,11 @@ class Membership:
         self.collective(lambda: self.wait([self.group.run(partial(self.group.barrier, Tag.END))]))
 
     def collective(self, attempt: Callable[[], T]) -> T:
-        """Repeat a collective on new groups until it succeeds. It must leave its inputs unchanged."""
+        """Run the collective ``attempt`` and return its result, retrying on a new group whenever a host
+        fails.
+
+        ``attempt`` must leave its inputs unchanged.
+        """
         while True:
             commit = self._next_commit(self.status.step, self.status.committed)
             try:
@@ -189,13 +205,17 @@ class Membership:
         return [step, last[1] + 1 if last else 0, self.status.group]
 
     def _commit(self, commit: Commit) -> None:
-        """Wait until all members hold the result, so that one which fails here can still apply it."""
+        """Mark a collective as committed, after a barrier confirms that all hosts hold its result.
+
+        A host for which the barrier fails can therefore still apply the result.
+        """
         self.status.prepared = commit
         self.wait([self.group.run(partial(self.group.barrier, Tag.BARRIER))])
         self.status.committed = commit
 
     def regroup(self, cause: str = "", between_steps: bool = False) -> None:
-        """Replace the group by one of the live hosts.
+        """Close the current group and form a new one from the live hosts, sending the training state to
+        joining ones.
 
         Raises:
             LeftBehind: the others have continued without this host.
@@ -228,7 +248,11 @@ class Membership:
         self._report_new_group(roster, cause, time.monotonic() - paused_at)
 
     def _leave_if_suspect(self, cause: str) -> None:
-        """Leave if exchanges keep failing since this host joined, before the others give up."""
+        """Leave the run with a LaunchError if this host has just joined and exchanges have kept failing
+        since.
+
+        It leaves before the other hosts give up.
+        """
         if self._attempts + 1 >= _NEWCOMER_ATTEMPTS and self._monitor.joins.on_trial(self.config.slot):
             self.withdraw()
             self.status.group = ""
@@ -289,7 +313,9 @@ class Membership:
         self.formed_at = roster.step
 
     def _find_link(self, roster: Roster) -> None:
-        """Measure the link only when a run begins, since that would prolong a recovery."""
+        """Measure the network's speed when a run begins; later groups reuse that result, to keep recoveries
+        short.
+        """
         group = self.group
 
         def average_(values: torch.Tensor) -> None:
@@ -414,7 +440,7 @@ class Membership:
 
 
 def _exit_if_signalled() -> None:
-    """Exit on a deferred signal now, since the end of the step may never come."""
+    """Raise Preempted if a stop signal was deferred to the end of the step, which may never come."""
     if number := getattr(signal.getsignal(signal.SIGTERM), "received", 0):
         raise Preempted(128 + number)
 

@@ -24,7 +24,8 @@ _REFUSALS = 3  # quorums in a row; a killed host may still appear in one, beside
 
 
 class Monitor:
-    """This host's status, and its view of the others.
+    """A background thread that publishes this host's status to the lighthouse server and reads the other
+    hosts'.
 
     Attributes:
         status: published with every quorum.
@@ -51,7 +52,7 @@ class Monitor:
         self._thread.start()
 
     def request(self, between_steps: bool, waiting_since: float) -> None:
-        """Leave the present group and ask for a new one."""
+        """Publish that this host has left its group and wants a new one; the reply arrives in ``answers``."""
         with self._lock:
             self.answers = SimpleQueue()  # an answer to a request that was given up is void
             self.status.group, self.status.request = "", secrets.token_hex(4)
@@ -59,7 +60,9 @@ class Monitor:
         self._wake.set()
 
     def close(self) -> None:
-        """End the threads; one that is inside torchft when Python exits would abort the process."""
+        """Stop the background threads. One that is inside torchft when Python exits would abort the
+        process.
+        """
         self._closed = True
         self._wake.set()
         self._thread.join()

@@ -20,7 +20,9 @@ Commit = list[Any]
 
 @dataclass
 class Status:
-    """The state that a host publishes through the lighthouse."""
+    """One host's progress and connectivity, which it publishes to the others through the lighthouse
+    server.
+    """
 
     name: str  # of this launch; sorts by starting time
     slot: int
@@ -45,7 +47,9 @@ class Status:
 
 @dataclass(frozen=True)
 class Roster:
-    """A new group: its members by rank, of which ``joiners`` first receive the state of ``donor``."""
+    """The plan for a new group: its hosts by rank, of which ``joiners`` first receive the training state of
+    ``donor``.
+    """
 
     members: list[Status]
     donor: Status
@@ -54,17 +58,23 @@ class Roster:
 
     @property
     def name(self) -> str:
-        """Unique, unlike the numbers of quorums, which restart with the lighthouse."""
+        """A unique id of the group, built from its members' request ids. torchft's quorum ids restart with
+        its server.
+        """
         return "".join(host.request for host in self.members[:4])
 
     @property
     def step(self) -> int:
-        """The highest step; under gossip the members may differ."""
+        """The highest training step of the members that are not just joining; under gossip their steps may
+        differ.
+        """
         return max(host.step for host in self.members if host not in self.joiners)
 
 
 def parse(messages: Iterable[Any]) -> list[Status]:
-    """Return the well-formed statuses; another program may use the lighthouse by mistake."""
+    """Parse the hosts' JSON status messages, skipping malformed ones, as from another program on the same
+    server.
+    """
     hosts, types = [], [type(value) for value in vars(Status("", 0, 0)).values()]
     for message in messages:
         with suppress(TypeError, ValueError):
@@ -80,7 +90,9 @@ def parse(messages: Iterable[Any]) -> list[Status]:
 
 
 def admit(hosts: Sequence[Status]) -> tuple[list[Status], dict[str, DecentralizedError]]:
-    """Return the hosts of the run by slot, and by name the reason why each other one is refused."""
+    """Decide which hosts may take part; return those, sorted by slot, and an error for each refused host by
+    name.
+    """
     oldest_first = sorted(hosts, key=lambda host: host.name)
     ranked = sorted(
         oldest_first,
@@ -110,7 +122,9 @@ def admit(hosts: Sequence[Status]) -> tuple[list[Status], dict[str, Decentralize
 
 
 def failed_joins(host: Status, hosts: Sequence[Status]) -> int:
-    """Return how often a host's slot has failed to join, by the highest count in its run."""
+    """Return how often ``host`` has failed to join: the highest count that any host of its run has for its
+    slot.
+    """
     return max(other.failed_joins.get(str(host.slot), 0) for other in hosts if other.run == host.run)
 
 
@@ -131,7 +145,9 @@ def on_loopback(host: Status) -> bool:
 
 
 def _find_unreachable(hosts: Sequence[Status]) -> tuple[Status, LaunchError] | None:
-    """Return the newcomer with the most failed connections, and its error."""
+    """Return the joining host with the most failed connection tests and the error to refuse it with,
+    or None.
+    """
     pairs = [(a, b) for a in hosts for b in hosts if a is not b and not (a.committed and b.committed)]
     failed = [(a, b) for a, b in pairs if a.reached.get(b.store)]
     with_members = [(a, b) for a, b in failed if a.committed or b.committed]
@@ -172,7 +188,7 @@ def is_connected(host: Status, others: Iterable[Status]) -> bool:
 
 
 def ready_newcomers(hosts: Sequence[Status]) -> list[Status]:
-    """Return the hosts for which a live run should pause."""
+    """Return the hosts that wait to join and have passed the connection tests with all current members."""
     members = [host for host in hosts if host.committed]
     return [host for host in hosts if host.request and not host.committed and is_connected(host, members)]
 
@@ -187,13 +203,17 @@ def _mismatch_error(host: Status, reference: Status) -> MismatchError:
 
 
 def _would_lose_progress(host: Status, live: Status) -> bool:
-    """Return whether a newcomer has not loaded a checkpoint that is ahead of the live run."""
+    """Return whether a joining host has an unloaded checkpoint ahead of the live run, which would overwrite
+    it.
+    """
     reach = live.step + live.slots  # gossiping hosts may be that many steps apart
     return bool(live.committed) and not host.committed and host.saved > max(host.step, reach)
 
 
 def refuse_start(roster: Roster) -> CheckpointError | None:
-    """Return the error of all members if a new run would replace the results of any."""
+    """Return a CheckpointError if a new run would overwrite later results on any member's disk, or
+    else None.
+    """
     ahead = max(roster.members, key=lambda host: host.saved)
     if roster.committed or ahead.saved <= roster.step:
         return None
@@ -220,7 +240,9 @@ def has_majority(hosts: Sequence[Status]) -> bool:
 
 
 def next_roster(hosts: Sequence[Status]) -> Roster | None:
-    """Return the group that the admitted hosts form now, or None if they keep waiting."""
+    """Return the members and the state donor of the next group of hosts, or None if the hosts must keep
+    waiting.
+    """
     waiting = [host for host in hosts if host.request]
     if not has_majority(waiting):
         return None
@@ -246,7 +268,9 @@ def next_roster(hosts: Sequence[Status]) -> Roster | None:
 
 
 def _choose_joiners(waiting: Sequence[Status], current: list[Status]) -> list[Status]:
-    """Return the newcomers that join now. After a failure as few as possible, to find the one at fault."""
+    """Return the waiting hosts that join the next group; after failed joins as few as possible, to isolate
+    the faulty one.
+    """
     joiners: list[Status] = []
     newcomers = [host for host in waiting if host not in current and not host.committed]
     for host in sorted(newcomers, key=lambda host: failed_joins(host, waiting)):

@@ -12,7 +12,8 @@ from hf_decentral.transport.background import get_side_stream
 
 
 class Staging:
-    """Runs a background thread's GPU work on a side stream, through pinned memory. On CPUs it does nothing.
+    """Copies tensors between GPU and pinned CPU memory on a side CUDA stream, for a background thread. A
+    no-op on CPUs.
 
     Create it on the thread that queued the inputs. Only the background thread ever waits for the GPU.
     """
@@ -25,7 +26,11 @@ class Staging:
 
     @contextmanager
     def on_side_stream(self) -> Iterator[None]:
-        """Run work once the inputs are ready. At the end it is complete, so any stream may use it."""
+        """Run a ``with`` block on the side CUDA stream, after waiting for the GPU work that produces its
+        inputs.
+
+        Synchronizes at the end, so any stream may use the results.
+        """
         if self._inputs is None:
             yield
             return
@@ -42,7 +47,9 @@ class Staging:
             self._stream.record_event().synchronize()
 
     def empty(self, *shape: int, dtype: torch.dtype) -> Tensor:
-        """Return a CPU buffer. torch caches pinned memory, so steady steps allocate none."""
+        """Return an uninitialized CPU tensor, pinned when training on a GPU. torch caches and reuses pinned
+        memory.
+        """
         return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=self._stream is not None)
 
     def to_cpu(self, tensor: Tensor) -> Tensor:
@@ -54,5 +61,5 @@ class Staging:
         return staged
 
     def to_device(self, tensor: Tensor) -> Tensor:
-        """Return a received tensor on the device."""
+        """Copy a CPU tensor to the training device, without blocking if that is a GPU."""
         return tensor.to(self._device, non_blocking=self._stream is not None)

@@ -28,7 +28,9 @@ Fill = Callable[[Sequence[Tensor], int], None]
 
 @dataclass(frozen=True)
 class _Placeholder:
-    """Stands for a tensor in the outline."""
+    """The shape, dtype and location of a tensor, which replace it in the serialized structure of a state
+    dict.
+    """
 
     shape: torch.Size
     dtype: torch.dtype
@@ -36,7 +38,8 @@ class _Placeholder:
 
 
 class TrainingState:
-    """Weights, buffers, optimizers, and named objects that have ``state_dict`` and ``load_state_dict``.
+    """The state that a joining host receives: weights, buffers, optimizers, and other objects with a
+    ``state_dict``.
 
     A state is received in place, since a second copy may not fit in memory.
 
@@ -74,7 +77,9 @@ class TrainingState:
         return {name: tensor for name, tensor in weights.items() if not is_worker_local(tensor)}
 
     def describe(self) -> dict[str, str]:
-        """Return what must be equal on hosts that share this state."""
+        """Return the model's layout and config and the optimizer and object types as ``{label: text}``, to
+        compare between hosts.
+        """
         weights = self.weights()
         layout = [(name, list(t.shape), t.dtype, t.requires_grad) for name, t in weights.items()]
         numbers = sum(t.numel() for t in weights.values())
@@ -91,7 +96,12 @@ class TrainingState:
         return torch.tensor(list(self.hash_weights()))
 
     def outline(self, needed: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
-        """Return the state without its tensors, and those in sections: each object's, then needed weights."""
+        """Prepare the state for sending: return its serialized structure without tensor data, and the
+        tensors.
+
+        The tensors come as one list for each optimizer or object, then one of the weights marked in
+        ``needed``.
+        """
         if self.mixed:
             _refuse_mixed()
         states = [held.state_dict() for held in self._objects.values()]
@@ -102,7 +112,11 @@ class TrainingState:
 
     @torch.no_grad()
     def load(self, outline: bytes, fill: Fill) -> None:
-        """Check the :meth:`outline` of another host, and only then replace this state, section by section."""
+        """Replace this state by another host's, after checking that its serialized structure ``outline``
+        fits.
+
+        ``fill`` receives the tensor data in place, one object at a time.
+        """
         own = self.weights()
         with _as_mismatch():
             weights, states = messages.decode(outline, "another host")
@@ -124,7 +138,9 @@ class TrainingState:
         self.mixed, self.received = False, True
 
     def _check_outline(self, weights: Any, states: Any, own: Mapping[str, Tensor]) -> int:
-        """Return the bytes of all tensors, or raise if the outline does not fit."""
+        """Check that received weight and optimizer shapes match this host's; return the total bytes of their
+        tensors.
+        """
         for name, weight in weights.items():
             if (weight.shape, weight.dtype) != (own[name].shape, own[name].dtype):
                 raise unusable(f"{name!r} is {list(weight.shape)} of {weight.dtype}")
@@ -142,7 +158,9 @@ class TrainingState:
 
     @contextmanager
     def joining(self) -> Iterator[None]:
-        """Enclose a join. If it fails after changing the state, models and optimizers refuse to be saved."""
+        """Guard a ``with`` block that joins a run: if it fails after changing the training state,
+        ``state_dict()`` of the models and optimizers raises from then on.
+        """
         while self._guards:
             self._guards.pop().remove()
         self.received = False
@@ -166,7 +184,9 @@ def _refuse_mixed(*_: object) -> None:
 
 
 def _map_nested(value: Any, kind: type, change: Callable[[Any], Any]) -> Any:
-    """Return a copy of nested containers with each value of a kind changed. Other classes stay whole."""
+    """Return a copy of nested dicts, lists, tuples and deques with ``change`` applied to each instance of
+    ``kind``.
+    """
     container = type(value)
     if isinstance(value, kind):
         return change(value)
@@ -180,7 +200,9 @@ def _map_nested(value: Any, kind: type, change: Callable[[Any], Any]) -> Any:
 
 
 def _take_tensors(state: Any, tensors: list[Tensor]) -> Any:
-    """Return a state with placeholders, and append its tensors to the list."""
+    """Return a copy of a state dict with each tensor replaced by a placeholder; append the tensors to
+    ``tensors``.
+    """
 
     def take(tensor: Tensor) -> _Placeholder:
         if tensor.layout != torch.strided:
@@ -192,7 +214,9 @@ def _take_tensors(state: Any, tensors: list[Tensor]) -> Any:
 
 
 def _allocate_tensors(state: Any, tensors: list[Tensor], held: Any) -> Any:
-    """Return a state with empty tensors for its placeholders, and append them to the list."""
+    """Return a copy of a received state dict with each placeholder replaced by an empty tensor; append those
+    to ``tensors``.
+    """
 
     def allocate(part: Any, param: Tensor | None) -> Any:
         def make(sent: _Placeholder) -> Tensor:
@@ -217,7 +241,11 @@ def _allocate_tensors(state: Any, tensors: list[Tensor], held: Any) -> Any:
 
 
 def _check_moments(optimizer: Optimizer, state: dict[str, Any]) -> None:
-    """Torch checks only the number of parameters. Factored and quantized moments have shapes of their own."""
+    """Check that the received Adam and momentum buffers have their parameters' shapes, which torch does not
+    check.
+
+    Other entries are skipped: factored and quantized moments have shapes of their own.
+    """
     params = get_params(optimizer)
     for index, moments in state["state"].items():
         for name in ("exp_avg", "exp_avg_sq", "momentum_buffer"):
@@ -226,12 +254,16 @@ def _check_moments(optimizer: Optimizer, state: dict[str, Any]) -> None:
 
 
 def _loads_like_torch(held: Any) -> bool:
-    """Return whether this is an optimizer whose ``load_state_dict`` replaces its state unread."""
+    """Return whether an object is an optimizer with torch's own ``load_state_dict``, which ignores its old
+    state.
+    """
     return isinstance(held, Optimizer) and type(held).load_state_dict is Optimizer.load_state_dict
 
 
 def _load_optimizer(optimizer: Optimizer, state: dict[str, Any]) -> None:
-    """Undo torch's cast of the state to its parameter's dtype: the other hosts keep float32 beside bf16."""
+    """Load an optimizer's state dict and keep its dtypes, such as float32 moments of bf16 parameters, which
+    torch would cast.
+    """
     params, given = get_params(optimizer), {index: dict(moments) for index, moments in state["state"].items()}
     tensors = [(k, name, t) for k in given for name, t in given[k].items() if isinstance(t, Tensor)]
     if _loads_like_torch(optimizer):
@@ -256,7 +288,7 @@ def _as_mismatch() -> Iterator[None]:
 
 
 def unusable(problem: str) -> MismatchError:
-    """Return the error for a received state that does not fit."""
+    """Return the MismatchError for a training state from another host that does not fit this host's model."""
     return MismatchError(
         f"the training state from another host does not fit: {problem}",
         "expected that of the same model, optimizer and registered objects",

@@ -28,17 +28,20 @@ _REPORT_SECONDS = 5.0
 
 
 class Channel(Protocol):
-    """Ordered messages of contiguous CPU tensors between ranks."""
+    """The interface for ordered point-to-point sends and receives of contiguous CPU tensors between ranks."""
 
     def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
-        """Start to receive and send."""
+        """Start non-blocking receives and sends of ``(rank, tensor)`` pairs, and return their work
+        handles.
+        """
 
     def finish(self, works: list[Any]) -> None:
-        """Block until what :meth:`post` started is done."""
+        """Block until the given sends and receives have completed."""
 
 
 class GroupChannel:
-    """A channel between hosts. The donor's also tells the other members that the transfer advances.
+    """Carries the training state between hosts. On the sender, it also reports progress to the hosts that
+    only wait.
 
     Args:
         wait: waits for a job of the group.
@@ -53,12 +56,14 @@ class GroupChannel:
         self._told_at = time.monotonic()
 
     def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
-        """Start to receive and send."""
+        """Start non-blocking receives and sends of ``(rank, tensor)`` pairs, and return their work
+        handles.
+        """
         self._report_progress()
         return self._group.post(Tag.STATE, inbox, outbox)
 
     def finish(self, works: list[Any], timeout: float | None = None) -> None:
-        """Block until what :meth:`post` started is done."""
+        """Block until the given sends and receives have completed."""
         self._report_progress()
         self._wait(self._group.run(partial(self._group.finish, works, timeout)))
 
@@ -67,12 +72,16 @@ class GroupChannel:
             self.tell_bystanders(done=False)
 
     def tell_bystanders(self, done: bool) -> None:
-        """Renew the deadline of the bystanders, or end their wait."""
+        """Tell the hosts that only wait during a state transfer that it is ``done``, or else that it still
+        advances.
+        """
         self._told_at = time.monotonic()
         self.finish(self.post(outbox=[(rank, _number(done)) for rank in self._bystanders]))
 
     def stand_by(self, donor: int) -> None:
-        """Wait for the end of the transfer, as long as it advances."""
+        """Wait while rank ``donor`` sends the training state to other hosts; fail if it stops reporting
+        progress.
+        """
         done = _number(False)
         while not done:
             self.finish(self.post([(donor, done)]), 2 * self._timeout)
@@ -90,7 +99,9 @@ class _Window:
         self._posted: deque[list[Any]] = deque()
 
     def post(self, inbox: Messages = (), outbox: Messages = ()) -> None:
-        """Start messages, and wait until the buffer of the next ones is free."""
+        """Start receives and sends; if too many are in flight, wait for the oldest so that its buffer can be
+        reused.
+        """
         self._posted.append(self._channel.post(inbox, outbox))
         if len(self._posted) == _WINDOW:
             self._channel.finish(self._posted.popleft())
@@ -102,7 +113,9 @@ class _Window:
 
 @torch.no_grad()
 def send(channel: Channel, ranks: Sequence[int], state: TrainingState) -> None:
-    """Send the state, without weights that all receivers have already, such as a frozen base model."""
+    """Send the training state to ``ranks``, skipping weights that they all have already, such as a frozen
+    base model.
+    """
     window, hashes = _Window(channel), []
     for own in state.hash_weights():
         theirs = [_number(0) for _ in ranks]
@@ -123,7 +136,9 @@ def send(channel: Channel, ranks: Sequence[int], state: TrainingState) -> None:
 
 @torch.no_grad()
 def receive(channel: Channel, donor: int, state: TrainingState) -> None:
-    """Replace the state by what the donor sends. If that fails half way, ``state.mixed`` stays set."""
+    """Replace the training state by that of rank ``donor``. If that fails half way, ``state.mixed`` stays
+    set.
+    """
     window, header = _Window(channel), _number(0)
     for own in state.hash_weights():
         window.post(outbox=[(donor, _number(own))])
@@ -145,7 +160,9 @@ class _Receiver:
         self._bytes, self._reported_at = 0, time.monotonic()
 
     def fill(self, tensors: Sequence[Tensor], total: int) -> None:
-        """Overwrite tensors with the donor's next section, out of ``total`` bytes."""
+        """Receive the next chunks of the training state into ``tensors``; ``total`` is its size in bytes, for
+        the progress log.
+        """
         acknowledgements = _Window(self._channel)
         for chunk in self._arrivals(cut_chunks(tensors, self._buffers)):
             for part, place in chunk:

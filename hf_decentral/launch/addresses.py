@@ -53,7 +53,7 @@ def parse_endpoints(text: str) -> list[Endpoint]:
 
 
 def format_endpoints(endpoints: Sequence[Endpoint]) -> str:
-    """Return endpoints as ``--join`` takes them."""
+    """Format ``(host, port)`` pairs as the comma-separated ``HOST:PORT`` list that ``--join`` takes."""
     return ",".join(join_address(*endpoint) for endpoint in endpoints)
 
 
@@ -78,7 +78,8 @@ def get_configured_address() -> str | None:
 
 
 def choose_training_address(routed: str) -> str:
-    """Return the address at which gloo will listen, given this machine's address on the route to the others.
+    """Return the address at which gloo will listen, given ``routed``, the local address that routes to the
+    other machines.
 
     It differs if the user has set an interface, or if the interface has several addresses.
     """

@@ -67,7 +67,9 @@ class Admission:
             self._drop(machine, f"it has not answered for {limit:g} s")
 
     def _drop_if_dead(self, machine: Machine) -> None:
-        """Notice a killed launcher at once: unlike a slow link, its machine refuses connections."""
+        """Drop a silent machine at once if its port refuses connections, which means that its launcher was
+        killed.
+        """
 
         def probe() -> None:
             if find_endpoint([(machine.address, machine.probe_port)])[1] == [REFUSED]:

@@ -22,7 +22,9 @@ _LOOPBACK = ("127.", "::1")
 
 
 def format_machines(check: Check, links: AllLinks) -> str:
-    """Return the table of the machines, with the link between the first one and each other."""
+    """Return a text table of the machines, with their devices and the rate and round trip from the first
+    machine.
+    """
     rows = [("machine", "host", "address", "devices", "workers", "rate", "round trip")]
     from_first = links.get(check.machines[0].id, {})
     for machine in check.machines:
@@ -40,7 +42,9 @@ def _format_rate(bits: float) -> str:
 
 
 def find_problems(offer: Offer, check: Check, links: AllLinks) -> list[DecentralizedError]:
-    """Return the mismatches between the new machines and the first one, and the first broken link."""
+    """Return an error for each way a joining machine differs from the first one, and one for the first failed
+    connection.
+    """
     first, *others = check.machines
     problems: list[DecentralizedError] = []
     for machine in others:
@@ -99,7 +103,9 @@ def _compare_programs(offer: Offer, first: Machine, other: Machine) -> Iterator[
 
 
 def _format_first_difference(ours: list[str], theirs: list[str]) -> tuple[str, str]:
-    """Return both lists of arguments from the flag at which they begin to differ."""
+    """Format two machines' script arguments for an error message, each from the flag at which they first
+    differ.
+    """
     index = next(k for k, (our, their) in enumerate(zip_longest(ours, theirs)) if our != their)
     start = index - (index > 0 and ours[index - 1].startswith("-"))
     here, there = (

@@ -12,13 +12,17 @@ from hf_decentral.launch.settings import FILES
 
 
 def make_rendezvous_flags(machines: int, rank: int, endpoint: Endpoint) -> list[str]:
-    """Return torchrun's flags for its static rendezvous, which exchanges JSON; ``c10d`` exchanges pickles."""
+    """Return torchrun's flags for a static rendezvous, which is used because ``c10d`` would exchange
+    pickles.
+    """
     flags = {"nnodes": machines, "node-rank": rank, "rdzv-endpoint": format_endpoints([endpoint])}
     return ["--rdzv-backend=static", *(f"--{name}={value}" for name, value in flags.items())]
 
 
 def make_elastic_settings(lighthouse: Endpoint, slot: int, slots: int) -> dict[str, str]:
-    """Return the settings of a host that trains with a lighthouse."""
+    """Return one host's settings for fault-tolerant training: the lighthouse server's address, its index, and
+    the host count.
+    """
     return {"lighthouse": format_endpoints([lighthouse]), "slot": str(slot), "slots": str(slots)}
 
 

@@ -37,7 +37,9 @@ def count_cores() -> int:
 
 
 def count_processes(asked: int | None, gpus: int) -> int:
-    """Return the number of workers: one for each GPU, or one that uses all cores."""
+    """Return the number of workers to start: ``asked`` if given, else one for each GPU, or one
+    without GPUs.
+    """
     if asked is not None and 0 < gpus < asked:
         raise SettingsError(
             f"--processes {asked} was given on a machine with {format_count(gpus, 'GPU')}",
@@ -48,7 +50,7 @@ def count_processes(asked: int | None, gpus: int) -> int:
 
 
 def describe_devices(machine: Machine) -> str:
-    """Return ``2 x NVIDIA A100`` or ``8 CPU cores``."""
+    """Describe the devices that a machine trains on, such as ``2 x NVIDIA A100`` or ``8 CPU cores``."""
     used = Counter(machine.gpus[: machine.processes])
     return ", ".join(f"{number} x {name}" for name, number in used.items()) or format_count(
         machine.cores, "CPU core"

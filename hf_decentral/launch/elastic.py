@@ -34,7 +34,9 @@ class FirstMachineLost(Exception):
 
 
 class ElasticSupervisor:
-    """Runs this machine's workers. A signal stops only them, except on the first machine.
+    """Runs this machine's workers in a fault-tolerant run, and restarts them after failures.
+
+    A signal stops only this machine's workers; on the first machine it stops the whole run.
 
     Args:
         join_line: the command with which a lost machine rejoins; only the first machine prints it.
@@ -117,7 +119,10 @@ class ElasticSupervisor:
         return 2 * len(self._state.done) > self._offer.machines
 
     def _warn_if_others_finished(self) -> None:
-        """Warn if the others have finished. Late workers would wait forever, but they may also be saving."""
+        """Warn if this machine's workers still run long after most other machines have finished.
+
+        They are not killed: they may be waiting forever, but they may also be saving.
+        """
         if not self._has_finished():
             self._remind_at = time.monotonic() + _LATE_SECONDS
         elif time.monotonic() > self._remind_at:
@@ -139,7 +144,9 @@ class ElasticSupervisor:
         return 128 + number
 
     def _serve_others(self, status: int) -> int:
-        """Keep the lighthouse running until the other machines have left."""
+        """Keep the first machine's lighthouse server running until the other machines have left; return
+        ``status``.
+        """
         session, stopping = self._session, bool(self._signals.received)
         if status and not stopping and len(self._state.list_present()) > 1:
             print_message("The lighthouse stays while the other machines train. Ctrl-C stops them.")

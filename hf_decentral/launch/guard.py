@@ -47,7 +47,7 @@ class _Relay:
         threading.Thread(target=self._copy, daemon=True).start()
 
     def drain(self) -> None:
-        """Wait until what was written so far is copied. The worker's children may keep writing."""
+        """Wait briefly until the worker's output so far has been forwarded. Its children may keep writing."""
         for _ in range(20):
             time.sleep(_POLL_SECONDS / 5)
             with self._busy:
@@ -65,7 +65,9 @@ class _Relay:
 
 
 def _exit_with_launcher(folder: str) -> None:
-    """Wait until the launcher's lock on the folder is released, then kill this process group."""
+    """Wait until the launcher has exited, which releases its lock on ``folder``; then kill this process
+    group.
+    """
     with suppress(OSError):
         fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_SH)
     shutil.rmtree(folder, ignore_errors=True)

@@ -77,7 +77,9 @@ def launch(options: Options) -> int:
 
 
 class _Launcher:
-    """One attempt to take part in a run."""
+    """Runs this machine's part of a multi-machine launch once: connects, passes the checks, and runs the
+    workers.
+    """
 
     def __init__(self, options: Options, machine: Machine, signals: Signals) -> None:
         self._options, self._signals = options, signals
@@ -86,7 +88,9 @@ class _Launcher:
         self._join_line = ""
 
     def run_as_first(self) -> int:
-        """Host the store, wait for the other machines, train, and return the exit status."""
+        """Run as the first machine: serve the TCPStore, wait for the other machines, train, and return the
+        exit status.
+        """
         options = self._options
         chosen = dict(self._me.program.settings)
         if options.elastic and options.join_timeout != JOIN_SECONDS:
@@ -144,7 +148,9 @@ class _Launcher:
 
     @contextmanager
     def _connect(self, address: str, port: int) -> Iterator[Session]:
-        """Answer probes and follow the log; at the end, tell the others why this machine leaves."""
+        """Yield a session with the first machine's store while serving link probes; on exit, tell the others
+        why this machine leaves.
+        """
         with closing(ProbeServer(self._me.id)) as server:
             self._me = replace(self._me, probe_port=server.port)
             session, reason = Session(address, port, self._me.id), "its launcher has ended"

@@ -58,7 +58,7 @@ class Machine:
 
 @dataclass(frozen=True)
 class Link:
-    """The result of one machine's probe of another.
+    """The result of testing the network connection from one machine to another.
 
     Attributes:
         problem: why it failed; empty if it did not.
@@ -111,7 +111,9 @@ class Full:
 
 @dataclass(frozen=True)
 class Check:
-    """Announces the run's machines in rank order, and starts link probes to and from those in ``new``."""
+    """The first machine's message that lists the run's machines by rank and starts connection tests with
+    those in ``new``.
+    """
 
     sender: str
     id: str
@@ -121,7 +123,7 @@ class Check:
 
 @dataclass(frozen=True)
 class Links:
-    """The results of one machine's link probes for a `Check`, by target id."""
+    """The message with the results of one machine's connection tests, by the id of the tested machine."""
 
     sender: str
     check: str
@@ -130,7 +132,9 @@ class Links:
 
 @dataclass(frozen=True)
 class Stop:
-    """A launcher has received a signal; ``at_once`` after a second Ctrl-C."""
+    """The message that a launcher has received a stop signal; ``at_once`` (a second Ctrl-C) kills without
+    saving.
+    """
 
     sender: str
     signal: int
@@ -139,7 +143,7 @@ class Stop:
 
 @dataclass(frozen=True)
 class Failure:
-    """A worker has failed: how it ended, and its last output."""
+    """The message that a worker has failed, with how it ended and its last output."""
 
     sender: str
     ending: str
@@ -148,7 +152,7 @@ class Failure:
 
 @dataclass(frozen=True)
 class Success:
-    """A worker has exited with status 0. Others may still be waiting for it."""
+    """The message that one worker has exited with status 0. Others may still be waiting for it."""
 
     sender: str
     ending: str
@@ -156,14 +160,14 @@ class Success:
 
 @dataclass(frozen=True)
 class Done:
-    """All workers of a machine have ended, and none has failed."""
+    """The message that all workers of a machine have ended without a failure."""
 
     sender: str
 
 
 @dataclass(frozen=True)
 class Left:
-    """A launcher is exiting, for the given reason."""
+    """The message that a launcher is exiting, with the reason."""
 
     sender: str
     reason: str
@@ -171,7 +175,7 @@ class Left:
 
 @dataclass(frozen=True)
 class Lost:
-    """The first machine has stopped receiving heartbeats from ``machine``."""
+    """The message that the first machine no longer receives heartbeats from ``machine``."""
 
     sender: str
     machine: str

@@ -62,7 +62,9 @@ class Options:
 
     @property
     def total(self) -> int:
-        """The number of machines of a run that this machine starts."""
+        """The number of machines in the run, including this one: ``--machines``, or the ``--ssh`` targets
+        plus one.
+        """
         return self.machines or len(self.ssh) + 1
 
     @property
@@ -72,7 +74,9 @@ class Options:
 
     @property
     def misplaced_flags(self) -> list[str]:
-        """The launcher's flags among the script's arguments. A script that parses none would ignore them."""
+        """The launcher's flags that were given after the script's name, where they go to the script
+        instead.
+        """
         given = {word.partition("=")[0] for word in self.command[1:]}
         return [flag for flag in map(_format_flag, _LAUNCHER_ONLY_FLAGS) if flag in given]
 

@@ -11,7 +11,9 @@ _COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 def print_message(text: str) -> None:
-    """Print a message. A closed terminal or pipe must not end the launcher while its workers save."""
+    """Print a line to standard error, ignoring a closed terminal or pipe so that the workers can
+    still save.
+    """
     with suppress(OSError):
         sys.stderr.write(f"{text}\n")
         sys.stderr.flush()

@@ -27,7 +27,9 @@ _RATE_SECONDS, _ALL_RATES_SECONDS = 0.5, 4.0
 
 
 class ProbeServer:
-    """Answers the probes of machines that know this launcher's id."""
+    """A TCP server that answers other machines' connection and bandwidth tests, if they send this launcher's
+    id.
+    """
 
     def __init__(self, me: str) -> None:
         self._me = me.encode()
@@ -65,7 +67,10 @@ class ProbeServer:
 
 
 def probe_links(targets: Sequence[Machine], *, rates: bool) -> dict[str, Link]:
-    """Return the link to each target, by its id. Rates are measured one after the other."""
+    """Test the connection to each target machine, and return the results by machine id.
+
+    With ``rates``, also measure the bandwidths, one after the other.
+    """
     with ThreadPoolExecutor(len(targets) or 1) as pool:
         links = dict(zip((target.id for target in targets), pool.map(_probe_link, targets), strict=True))
     if rates and not any(link.problem for link in links.values()):
@@ -110,7 +115,7 @@ def _time_echo(connection: socket.socket, size: int) -> float:
 
 
 def _probe_rate(target: Machine, seconds: float) -> float:
-    """Return the bits per second of the slower direction."""
+    """Measure the bandwidth to and from a machine, and return the lower one in bits per second."""
     with _connect(target, _SEND)[0] as connection:
         down = _measure_rate(connection, seconds)
     with _connect(target, _RECEIVE)[0] as connection:
@@ -121,7 +126,7 @@ def _probe_rate(target: Machine, seconds: float) -> float:
 
 
 def _send_zeros(connection: socket.socket) -> None:
-    """Send until the receiver answers or closes."""
+    """Send zeros for a bandwidth test until the receiver answers or closes the connection."""
     deadline = time.monotonic() + CONNECT_SECONDS
     while time.monotonic() < deadline:
         readable, writable, _ = select.select([connection], [connection], [], CONNECT_SECONDS)
@@ -131,7 +136,9 @@ def _send_zeros(connection: socket.socket) -> None:
 
 
 def _measure_rate(connection: socket.socket, seconds: float) -> float:
-    """Return the bits per second that arrive, without the first third of the time: TCP starts slowly."""
+    """Receive for ``seconds`` and return the bits per second, ignoring the first third because of TCP's slow
+    start.
+    """
     buffer = bytearray(len(_ZEROS))
     rate = 0.0
     for duration in (seconds / 3, seconds * 2 / 3):

@@ -55,7 +55,7 @@ def wait_for_first_machine(
 
 
 def await_offer(session: Session, endpoint: Endpoint, signals: Signals) -> Offer:
-    """Wait for the first machine's `Offer`, which describes the run, and return it."""
+    """Wait for the first machine's announcement of the run's size and settings, and return it."""
     deadline = time.monotonic() + SILENT_BEFORE_TRAINING
     while session.state.offer is None:
         session.poll()
@@ -70,7 +70,9 @@ def await_offer(session: Session, endpoint: Endpoint, signals: Signals) -> Offer
 
 
 def await_admission(session: Session, offer: Offer, options: Options, signals: Signals) -> Check:
-    """Wait until all machines have joined, and return the check in which this one is new."""
+    """Wait until the first machine admits this one, and return its message with the run's machines and their
+    ranks.
+    """
     state = session.state
     deadline = time.monotonic() + (options.join_timeout if offer.sender == session.me else math.inf)
     while not (checks := [check for check in state.checks if session.me in check.new]):

@@ -47,7 +47,10 @@ def find_script(options: Options) -> list[str]:
 
 
 def describe_program(options: Options) -> Program:
-    """Return what this machine would run, still without its settings. Raise as :func:`find_script` does."""
+    """Return the script's name, checksum, arguments and package versions, to compare between machines.
+
+    The result has no settings yet. Raises as :func:`find_script` does.
+    """
     find_script(options)
     name, *arguments = options.command
     path = find_module(name).origin if options.module else name

@@ -46,7 +46,9 @@ def collect_settings(flags: Mapping[str, str]) -> dict[str, str]:
 
 
 def check_settings(settings: Mapping[str, str]) -> None:
-    """Raise a SettingsError for an unknown name or an unusable value."""
+    """Raise a SettingsError if a setting has an unknown name or an invalid value, or is one that the launcher
+    sets itself.
+    """
     if given := [name for name in _ELASTIC if name in settings]:
         raise SettingsError(
             f"{given[0]}={settings[given[0]]!r} was given to the launcher",
@@ -60,6 +62,8 @@ def check_settings(settings: Mapping[str, str]) -> None:
 
 
 def make_settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that carry the settings to the workers. ``optim`` is a flag instead."""
+    """Return the ``DECENTRAL_*`` environment variables for the workers. ``optim`` is passed as a flag
+    instead.
+    """
     variables = {f"{_PREFIX}{name.upper()}": value for name, value in settings.items() if name != "optim"}
     return variables if settings.keys() & {"topology", "algorithm"} else _DEFAULT | variables

@@ -90,7 +90,7 @@ class RemoteLaunchers:
             )
 
     def close(self) -> None:
-        """Give the launchers a moment for their last output, and end the clients."""
+        """Wait briefly for the remote launchers' last output, then kill the ssh clients."""
         deadline = time.monotonic() + 3.0
         for (_, client), thread in zip(self._clients, self._threads, strict=True):
             thread.join(max(0.0, deadline - time.monotonic()))

@@ -46,7 +46,7 @@ def host_store(listener: socket.socket, address: str) -> Iterator[None]:
 
 
 class SharedLog:
-    """One launcher's connection to the store.
+    """One launcher's access to the message log and heartbeats that all launchers share in a TCPStore.
 
     A call to a store whose machine has vanished can block for many minutes, so a thread makes all calls.
 
@@ -72,7 +72,7 @@ class SharedLog:
         self._thread.start()
 
     def post(self, message: Message) -> None:
-        """Append a message, without waiting. Its sender receives it too."""
+        """Queue a message for the log that all launchers read, including this one. Does not block."""
         self._outbox.append(message)
         self._wake.set()
 
@@ -91,7 +91,7 @@ class SharedLog:
         return answered_at - self._beats.get(launcher, (0, answered_at))[1]
 
     def close(self) -> None:
-        """Send the remaining messages, unless the store is silent."""
+        """Flush the queued messages and stop the background thread, waiting at most two seconds."""
         self._closing = True
         self._wake.set()
         self._thread.join(2.0)

@@ -30,7 +30,9 @@ _CONSEQUENCE = re.compile(
 
 
 def find_cause(failures: list[Failure]) -> Failure | None:
-    """Return the first failure that does not merely follow from another."""
+    """Return the first worker failure that is not just a connection error caused by another failure,
+    or None.
+    """
     return next((failure for failure in failures if not _CONSEQUENCE.search(failure.output)), None)
 
 
@@ -42,7 +44,7 @@ def describe_failure(session: Session, failure: Failure) -> str:
 
 
 def wait_for(session: Session, condition: Callable[[], object], seconds: float) -> None:
-    """Poll until the condition holds or the time is over."""
+    """Poll the session until ``condition()`` is true or ``seconds`` have passed."""
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:
         session.poll()
@@ -144,7 +146,9 @@ class Supervisor:
         return make_printable(f"On {self._state.machines[first.sender]}, {first.ending}")
 
     def _warn_of_early_exit(self) -> None:
-        """Warn once that a worker has exited early. torch would wait silently, 30 minutes by default."""
+        """Warn once if a worker has exited long before the others, which torch would let wait silently for 30
+        minutes.
+        """
         if not self._state.successes or self._stop or self._options.attached:
             return
         self._remind_at = self._remind_at or time.monotonic() + _EARLY_SECONDS
@@ -164,7 +168,7 @@ class Supervisor:
         return next((f"Machine {state.machines[key]} was lost: {why}." for key, why in lost.items()), "")
 
     def _abort_run(self, workers: Workers) -> str:
-        """End the workers, and return the cause as far as it is known by then."""
+        """Stop this machine's workers after a failure, and return a message with its most likely cause."""
         state, session = self._state, self._session
 
         def cause_is_known() -> bool:

@@ -18,7 +18,10 @@ def compute_checksum(*paths: Path) -> str:
 
 
 def find_versions() -> dict[str, str]:
-    """Return the versions by package. Ours has a checksum, since commits can share a version number."""
+    """Return the versions of hf-decentral, torch, transformers and accelerate, by package name.
+
+    hf-decentral's includes a checksum of its code, since commits can share a version number.
+    """
     versions = {name: _find_version(name) for name in ("hf-decentral", "torch", "transformers", "accelerate")}
     bundled = (_PACKAGE / "_scripts", _PACKAGE / "_docs")  # only a wheel has these
     sources = [path for path in sorted(_PACKAGE.rglob("*.py")) if not any(map(path.is_relative_to, bundled))]

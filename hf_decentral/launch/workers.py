@@ -63,7 +63,11 @@ class Exit:
         return f"{self.process} was killed by signal {-self.status} ({signal.strsignal(-self.status)}){hint}"
 
     def excerpt(self) -> str:
-        """Return the last traceback, or else the last lines, with only the last state of progress bars."""
+        """Return the end of the process's output for an error report: its last traceback, or else its last
+        lines.
+
+        Progress bars keep only their last state.
+        """
         lines = [line.rstrip("\r").rpartition("\r")[2] for line in self.output.split("\n")]
         lines = [_RANK_PREFIX.sub("", line)[:_LINE_LENGTH] for line in lines if line.strip()]
         lines = _RUNNER_FRAME.sub("", "\n".join(lines)).split("\n")
@@ -97,7 +101,9 @@ class Workers:
         self._torchrun = start_child([*torchrun, *escape_for_torchrun(worker)], env=os.environ | variables)
 
     def poll(self) -> list[Exit]:
-        """Return the exits of the workers that have ended, in order, and torchrun's if it has failed."""
+        """Return the exit records of the workers that have ended so far, in order, plus torchrun's if it
+        ended early.
+        """
         status = self._torchrun.poll()
         for rank in set(range(self._processes)) - self._exits.keys():
             with suppress(FileNotFoundError):
@@ -112,7 +118,7 @@ class Workers:
         return len(self.poll()) >= self._processes or self._torchrun.returncode is not None
 
     def signal(self, number: int) -> None:
-        """Send a signal to the workers, unless they have had one."""
+        """Send a signal to the workers. Calls after the first do nothing."""
         if not self._signalled:
             self._signalled = True
             guard.write_atomically(os.path.join(self._folder, guard.SIGNAL_FILE), str(int(number)))

@@ -44,7 +44,9 @@ _REPLACED_CLASSES = {
 
 
 def log_to_stderr() -> None:
-    """Log to standard error how the workers average, unless the script sets up logging of its own."""
+    """Send hf_decentral's INFO log messages to standard error, unless the script configures logging
+    itself.
+    """
     ours, handler = logging.getLogger("hf_decentral"), logging.StreamHandler()
     handler.addFilter(lambda record: not logging.getLogger().handlers)
     ours.addHandler(handler)
@@ -52,7 +54,9 @@ def log_to_stderr() -> None:
 
 
 def exchange() -> None:
-    """Replace the Trainer and TrainingArguments classes of transformers with ours, in this process."""
+    """Replace transformers' Trainer and TrainingArguments classes with the decentralized ones, in this
+    process.
+    """
     ours = import_module("hf_decentral.trainer")
     for home, names in _REPLACED_CLASSES.items():
         module = import_module(f"transformers.{home}")
@@ -66,7 +70,7 @@ def exchange() -> None:
 
 
 def _parse_leniently(original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
-    """Parse a script's arguments, and accept flags that it does not know if they are all ours."""
+    """Parse a script's arguments like ``parse_args``, but accept unknown flags if all are hf_decentral's."""
     parsed, unknown = parser.parse_known_args(*args, **kwargs)
     if unknown:
         from hf_decentral.run.flags import are_ours
@@ -80,7 +84,8 @@ def _parse_leniently(original: Method, parser: argparse.ArgumentParser, *args: A
 def _apply_patches(
     options: Mapping[str, str], script_args: Sequence[str], folder: Path | None
 ) -> Iterator[None]:
-    """Patch torch, Accelerate and transformers; after a success, report settings that were not used.
+    """Patch torch, Accelerate and transformers for the script run in the ``with`` block; if it succeeds, warn
+    of unused settings.
 
     Args:
         folder: the script's, to patch as late as possible; None patches at once.
@@ -157,7 +162,10 @@ def run_module(name: str, words: Sequence[str], options: Mapping[str, str] | Non
 
 
 def main(words: Sequence[str] | None = None) -> None:
-    """Run what the command line names; errors of this package have no traceback."""
+    """Run the script or module named on the command line with decentralized training.
+
+    hf_decentral's own errors are shown without a traceback.
+    """
     words = list(sys.argv[1:] if words is None else words)
     parser = argparse.ArgumentParser(
         prog="python -m hf_decentral.run",

@@ -37,7 +37,9 @@ _MANAGED = ("accelerate.", "hf_decentral.")
 
 
 def _warn_of_separate_disks() -> None:
-    """Warn if hosts do not see the same folder, since such scripts save on rank 0 only. Collective."""
+    """Warn if the hosts do not share the working directory, since DDP scripts save on rank 0 only.
+    Collective.
+    """
     folder, rank = Path.cwd(), dist.get_rank()
     disks = len(find_writers(folder, rank, gather_world))
     # A read-only folder looks separate to every process, and holds no checkpoint.
@@ -58,7 +60,9 @@ class _HookSlot:
 
 
 class PlainDDP:
-    """Patch DistributedDataParallel for the rest of this process."""
+    """Patches DistributedDataParallel so that a plain DDP script uses the configured gradient averaging, such
+    as int4.
+    """
 
     def __init__(self, flags: Flags) -> None:
         self._flags = flags
@@ -70,7 +74,7 @@ class PlainDDP:
 
     @property
     def used(self) -> bool:
-        """Whether the script has wrapped a model, to which the settings were applied."""
+        """Whether the script has wrapped a model in DDP, so that hf_decentral's settings took effect."""
         return self._run is not None
 
     def _init_ddp(
@@ -95,7 +99,9 @@ class PlainDDP:
         handler.prepare_model(model)
 
     def _begin_run(self) -> tuple[AllReduceHandler, RunReport]:
-        """Return the handler and the report for all models of the script. Collective."""
+        """Check the settings, and create the gradient handler and run report that all the script's models
+        share. Collective.
+        """
         self._flags.apply()
         run, workers = default_to_all_reduce(resolve_settings({})), dist.get_world_size()
         if run.lighthouse:

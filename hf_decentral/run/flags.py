@@ -16,7 +16,8 @@ GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuo
 
 
 class Flags:
-    """The flags of one ``hf_decentral.run`` command. Settings reach the plugin through the environment.
+    """Finds hf_decentral's flags, such as ``--topology``, on a script's command line and exports them as
+    environment variables.
 
     Args:
         options: the flags before the script's name, which always apply.
@@ -43,7 +44,9 @@ class Flags:
         self._export_to_environment()
 
     def leave_to(self, parser: argparse.ArgumentParser) -> None:
-        """Leave the flags that a parser of the script declares, or accepts as abbreviations, to it."""
+        """Stop treating as hf_decentral's any flag that the script's ``parser`` declares or accepts as an
+        abbreviation.
+        """
         declared = [_to_setting_name(flag) for flag in parser._option_string_actions]
         for name in list(self._unclaimed):
             if name in declared or (parser.allow_abbrev and any(d.startswith(name) for d in declared)):
@@ -54,7 +57,9 @@ class Flags:
             self.leave_to(parser)
 
     def apply(self) -> dict[str, str]:
-        """Apply the flags that the script has not declared by now, and return all that apply."""
+        """Take hf_decentral's flags that the script's parsers have not declared, export them, and return all
+        flags in effect.
+        """
         self._leave_declared()
         flags = self._unclaimed
         if _one_is_clearly_ours(flags):
@@ -65,7 +70,7 @@ class Flags:
         return self.applied
 
     def warn_unclaimed(self) -> None:
-        """Warn about flags that were neither declared by the script nor applied."""
+        """Warn about command-line flags that neither the script's parsers nor hf_decentral have taken."""
         self._leave_declared()
         if self._unclaimed:
             warn_once(
@@ -79,7 +84,7 @@ class Flags:
 
 
 def are_ours(words: Sequence[str]) -> bool:
-    """Return whether these arguments are nothing but flags that :class:`Flags` applies, with their values."""
+    """Return whether these command-line arguments consist only of hf_decentral's flags and their values."""
     parts = [part for word in words for part in (word.split("=", 1) if word.startswith("--") else [word])]
     flags = dict(zip(parts[::2], parts[1::2], strict=False))
     known = len(parts) % 2 == 0 and all(
@@ -89,7 +94,10 @@ def are_ours(words: Sequence[str]) -> bool:
 
 
 def _one_is_clearly_ours(flags: Mapping[str, str]) -> bool:
-    """Tell our flags from a generic name such as --order, which a script may parse without argparse."""
+    """Return whether any flag is unmistakably hf_decentral's, such as ``--topology``.
+
+    A script may read a generic one, such as ``--order``, without argparse.
+    """
     ours = {"topology", "averaging", "lighthouse"} & flags.keys()
     ours |= {"slot"} & flags.keys() if "lighthouse" in read_launch_settings() else set()
     return bool(ours) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS

@@ -25,28 +25,42 @@ _MAX_DISTANCE = 0.5  # relative; two independent initializations are 1.4 apart
 
 
 class Followers:
-    """Tracks the copies of each model that existed at its first step, through weak references."""
+    """Finds the copies of a model's weights that a script keeps, such as an EMA, and averages them over the
+    workers.
+    """
 
     def __init__(self) -> None:
         # For each model: the checksums of its copies when they were last equal, by their container's id.
         self._known: weakref.WeakKeyDictionary[nn.Module, dict[int, list[int]]] = weakref.WeakKeyDictionary()
 
     def knows(self, model: nn.Module) -> bool:
-        """Return whether the copies of this model were searched for."""
+        """Return whether the search for copies of this model's weights, such as an EMA, has already run."""
         return model in self._known
 
     def search(self, model: nn.Module, prepared: Sequence[nn.Module]) -> None:
-        """Record the copies of a model that are close to it and belong to no prepared model."""
+        """Find and record copies of a model's weights, such as an EMA: live objects with the same shapes and
+        similar values.
+
+        Tensors of the ``prepared`` models are not copies.
+        """
         gc.collect()
         copies = _find_copies(model, prepared)
         self._known[model] = {key: _compute_checksums(copy) for key, copy in copies if _is_close(copy)}
 
     def forget(self) -> None:
-        """Search again at the next step, since loading a checkpoint may have changed every copy."""
+        """Discard the recorded weight copies (such as an EMA), so that the next step searches for them again.
+
+        Call it after loading a checkpoint, which may have changed every copy.
+        """
         self._known.clear()
 
     def average(self, model: nn.Module, prepared: Sequence[nn.Module], transport: Transport) -> bool:
-        """Average the copy of a model that has changed; return False if that is impossible. Collective."""
+        """Average the script's updated copy of a model's weights, such as an EMA, over the workers.
+        Collective.
+
+        Returns False, and averages nothing, if several copies have changed or the workers' copies do not
+        match.
+        """
         known, changed = self._known.get(model, {}), {}
         copies = dict(_find_copies(model, prepared)) if known else {}
         gone = known.keys() - copies.keys()  # the script may build a new list or dictionary in every update
@@ -100,7 +114,9 @@ def _pair_up(tensors: list[Tensor], layouts: list[list[Any]]) -> Copy:
 
 
 def _is_plain(item: Any) -> bool:
-    """Return whether this is a dense tensor with its own memory; gossip's buffers are views."""
+    """Return whether an object is a dense tensor that is not a view. This excludes gossip's buffers, which
+    are views.
+    """
     if type(item) not in (Tensor, nn.Parameter) or is_lazy(item):
         return False
     return item.layout == torch.strided and not (item.is_meta or item.is_nested) and item._base is None

@@ -45,7 +45,9 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
     _superseded_at: int | None = None
 
     def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
-        """Attach as usual, and allow the saving methods to be called by only some processes."""
+        """Attach to an Accelerator, and wrap its saving methods so that they also work when only some
+        processes call them.
+        """
         super().attach(accelerator)
         self._passes: list[Pass] = []
         self._followers = Followers()
@@ -97,7 +99,9 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         return list(filter(self.exchanges_parameters, self.accelerator._models)) if whole else []
 
     def note_step(self) -> None:
-        """Search for copies of the weights at a model's first step, before the script has updated them."""
+        """Search for copies of the weights, such as an EMA, after a model's first optimizer step, before the
+        script updates them.
+        """
         for model in self.handler.models if self.handler.replicas_differ else ():
             if not self._followers.knows(model) and self._step and model in self._models_with_followers():
                 with self._suppress_read_warnings():
@@ -119,7 +123,8 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         self._superseded_at = self._step
 
     def iterate(self, batches: Iterator[Any], others: Iterable[_Ref] = ()) -> Iterator[Any]:
-        """Yield a prepared loader's batches; average before an evaluation pass and after a training epoch.
+        """Yield a prepared loader's batches, and average the replicas before an evaluation loop and after a
+        training epoch.
 
         Args:
             others: the plugins of the script's other Accelerators, whose models may train on these batches.
@@ -138,7 +143,11 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
                 plugin._passes.remove(own)
 
     def _begin_passes(self, new: Pass, refs: Iterable[_Ref]) -> Iterator[tuple[_Ref, int]]:
-        """Average the plugins that are about to be evaluated, and yield the live ones with their steps."""
+        """Register a new DataLoader iteration with each live plugin, and yield the plugin's reference and
+        step count.
+
+        A plugin whose model is about to be evaluated first averages its replicas.
+        """
         for ref in refs:
             if (plugin := ref()) is None:
                 continue
@@ -161,7 +170,9 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         return not torch.is_grad_enabled() or any(not model.training for model in trained)
 
     def note_eval(self, model: nn.Module) -> None:
-        """Record a call of ``model.eval()``, to warn later if no averaging followed it."""
+        """Record a call of ``model.eval()``, to warn later if the script evaluated without averaging the
+        replicas.
+        """
         if any(model is prepared for prepared in self.accelerator._models) and self.exchanges_parameters(
             model
         ):
@@ -178,7 +189,11 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
 
     @contextmanager
     def _suppress_read_warnings(self) -> Iterator[None]:
-        """Silence the warning about reading a replica: the Accelerator's methods average or warn."""
+        """Disable, inside a ``with`` block, the warning that ``state_dict()`` returns one worker's unaveraged
+        weights.
+
+        The Accelerator's own methods average or warn by themselves.
+        """
         before, self._quiet_reads = self._quiet_reads, True
         try:
             yield
@@ -190,7 +205,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             self._warn_of_replica("An evaluation without a prepared DataLoader used")
 
     def check_end(self) -> None:
-        """Warn if the script ended without ever seeing the mean of its final weights."""
+        """Warn at the script's end if its final weights were never averaged over the workers."""
         self._check_evaluation()
         if self._diverged and (self._saved_at != self._step or self._eval_at == self._step):
             self._warn_of_replica("What the script evaluated or saved by itself after the last step was")

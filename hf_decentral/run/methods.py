@@ -10,7 +10,9 @@ Method = Callable[..., Any]
 
 
 def wrap(owner: type, name: str, wrapper: Method) -> None:
-    """Route a method through ``wrapper(original, self, ...)``."""
+    """Replace the method ``name`` of the class ``owner`` by one that calls ``wrapper(original, self,
+    ...)``.
+    """
     original = getattr(owner, name)
 
     @wraps(original)

@@ -19,7 +19,8 @@ _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
 
 
 def convert_to_accumadam(optimizer: Optimizer, run: Settings) -> None:
-    """Turn Adam into AccumAdam, or AdamW into AccumAdamW, and say so; warn about any other optimizer.
+    """Convert Adam to AccumAdam, or AdamW to AccumAdamW, in place and log it; warn about any other
+    optimizer.
 
     The object stays, since the script and its scheduler hold it. So do its rates, betas and weight decay.
     """
@@ -49,7 +50,7 @@ def convert_to_accumadam(optimizer: Optimizer, run: Settings) -> None:
 
 
 def _accept_adam_state(optimizer: Optimizer) -> None:
-    """Continue from Adam's state with windows of one step, with which AccumAdam is Adam."""
+    """Convert loaded Adam state to AccumAdam's format, with ``accum=1``, at which AccumAdam equals Adam."""
     for group in optimizer.param_groups:
         if "accum" not in group:
             warn_once("The optimizer's state is Adam's, so training continues as Adam (accum=1).")
@@ -60,7 +61,9 @@ def _accept_adam_state(optimizer: Optimizer) -> None:
 
 
 def _rebind_step(optimizer: Optimizer) -> None:
-    """Replace the wrapper with which a scheduler notes steps: it still calls Adam's method."""
+    """Make the LR scheduler's wrapper of ``optimizer.step`` call the converted class's ``step`` instead of
+    Adam's.
+    """
     step: Callable[..., Any] = type(optimizer).step
 
     @wraps(step)

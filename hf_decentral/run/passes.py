@@ -11,7 +11,7 @@ from types import FrameType
 
 @dataclass(eq=False)
 class Pass:
-    """One pass over a loader.
+    """One iteration over a DataLoader, with the ``for`` statement of the script that drives it.
 
     Attributes:
         loop: the ``for`` statement that reads it, which the loaders of a ``zip`` share. None if the script
@@ -22,7 +22,7 @@ class Pass:
 
     @classmethod
     def read_by(cls, reader: FrameType) -> Pass:
-        """Return the pass whose first batch this frame is asking for."""
+        """Return a record of the DataLoader iteration that the stack frame ``reader`` is starting."""
         frame = reader
         while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:  # such as tqdm's
             frame = frame.f_back
@@ -30,7 +30,9 @@ class Pass:
         return cls((id(reader), reader.f_lasti) if in_loop else None)
 
     def ends_epoch(self, passes: Sequence[Pass]) -> bool:
-        """Return whether its end ends an epoch, given all unfinished passes, oldest first."""
+        """Return whether finishing this DataLoader iteration ends an epoch, given all unfinished ones, oldest
+        first.
+        """
         if self.loop is None:
             return len(passes) == 1
         return all(outer.loop in (None, self.loop) for outer in passes[: passes.index(self)])

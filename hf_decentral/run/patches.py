@@ -42,7 +42,8 @@ from hf_decentral.trainer.arguments import DecentralizedArguments
 
 
 class Patches:
-    """Patch Accelerate and DistributedDataParallel for the rest of this process.
+    """Patches Accelerate and DistributedDataParallel so that an unmodified script trains with the launch
+    settings.
 
     The plugin is attached at the first ``prepare`` of a model or optimizer rather than in ``Accelerator()``,
     so a script or Trainer that attaches its own keeps it.
@@ -71,7 +72,9 @@ class Patches:
         register_optimizer_step_post_hook(self._after_step)
 
     def finish(self) -> None:
-        """Print the report; warn about settings that had no effect, and weights that were never averaged."""
+        """Print the run report at the script's end; warn about unused settings and weights that were never
+        averaged.
+        """
         finish_reports()
         if not self._child_finished[0]:
             self._check_used()
@@ -79,7 +82,10 @@ class Patches:
             plugin.check_end()
 
     def _run_child(self, original: Method, process: BaseProcess) -> None:
-        """Finish in a forked worker, as of ``notebook_launcher``: it never reaches the end of the script."""
+        """Run a forked process, and call :meth:`finish` in it if it trained.
+
+        A forked worker, as of ``notebook_launcher``, never reaches the end of the script.
+        """
         original(process)
         if self._trained_in == os.getpid():  # not in a DataLoader's worker
             self.finish()
@@ -223,7 +229,9 @@ class Patches:
 
 
 def _hub_variables() -> set[tuple[str, str]]:
-    """Return the variables that huggingface_hub and datasets read when they are imported."""
+    """Return the ``(name, value)`` pairs of the set ``HF_*`` variables that huggingface_hub and datasets read
+    on import.
+    """
     names = ("HF_HOME", "HF_ENDPOINT", "HF_HUB_CACHE", "HF_HUB_OFFLINE", "HF_DATASETS_CACHE")
     return {(name, os.environ[name]) for name in names if name in os.environ}
 
@@ -239,7 +247,10 @@ def _refuse_plugin_checkpoint(models: list[nn.Module], folder: str) -> None:
 
 
 def _init_state(original: Method, state: PartialState, cpu: bool = False, **kwargs: Any) -> None:
-    """Choose the device as late as Accelerate does: the script may set CUDA_VISIBLE_DEVICES first."""
+    """Run ``PartialState.__init__``, in CPU mode if the workers are to train on CPUs.
+
+    The choice is made this late because the script may set CUDA_VISIBLE_DEVICES first.
+    """
     if not cpu and not PartialState._shared_state and use_cpu(kwargs.get("backend")):
         cpu = True
         kwargs.pop("backend", None)

@@ -37,7 +37,10 @@ _serial = count()
 
 
 class PlainLoop:
-    """Wraps a few methods of one Accelerator, which keeps this object alive."""
+    """Wraps an Accelerator's methods to add a run report and checkpoints on every disk to plain DDP training.
+
+    The Accelerator keeps this object alive.
+    """
 
     def __init__(self, accelerator: Accelerator, settings: Settings) -> None:
         processes = accelerator.num_processes
@@ -60,7 +63,9 @@ class PlainLoop:
             setattr(accelerator, name, partial(method, getattr(accelerator, name)))
 
     def _prepare(self, prepare: Method, *args: Any, **kwargs: Any) -> Any:
-        """Prepare as usual, then register the new models and optimizers with the handler and the report."""
+        """Call the Accelerator's original ``prepare``, then register the new models and optimizers for the
+        run report.
+        """
         accelerator, handler = self._accelerator, self._handler
         prepared = prepare(*args, **kwargs)
         items = prepared if isinstance(prepared, tuple) else (prepared,)
@@ -92,11 +97,15 @@ class PlainLoop:
         end()
 
     def _all_arrive(self, name: str) -> bool:
-        """Return whether every process makes this call."""
+        """Wait briefly for the other processes, and return whether all of them have reached the same call in
+        the script.
+        """
         return dist.is_initialized() and self._rendezvous.all_arrive(f"{name}/{call_site()}", 0)
 
     def _save_state(self, save: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Save Accelerate's own checkpoint, once on every disk."""
+        """Save a stock Accelerate checkpoint, with one writing process on each disk that the hosts do not
+        share.
+        """
         accelerator, project = self._accelerator, self._accelerator.project_configuration
         automatic = project.automatic_checkpoint_naming
         if self._report.hosts == 1 or not (automatic or output_dir is not None):

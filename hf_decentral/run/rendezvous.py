@@ -25,7 +25,9 @@ _COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")
 
 
 class Rendezvous:
-    """Waits until all processes have arrived, the last one has gone past the call, or time is up.
+    """Detects whether all processes make a call, such as ``save_state()``, or only some, without a deadlock.
+
+    It waits until all have arrived, the last rank has gone past the call, or time is up.
 
     The first verdict is written to the process group's store, so a late process acts as the others did.
     """
@@ -42,7 +44,11 @@ class Rendezvous:
         self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
     def watch(self, accelerator: Accelerator, handler: SyncHandler) -> None:
-        """Track the script's progress, at the points where a process may block on one that is saving."""
+        """Wrap the Accelerator's collectives and backward to track how far this process has got in the
+        script.
+
+        A process that waits at a save can then tell that another has skipped it.
+        """
         for name in _COLLECTIVES:
             setattr(accelerator, name, partial(self._run_collective, getattr(accelerator, name)))
         accelerator.backward = partial(self._run_backward, accelerator, accelerator.backward)
@@ -72,7 +78,9 @@ class Rendezvous:
 
     @_disable_dynamo
     def note_collective(self) -> None:
-        """Count a call that all processes make."""
+        """Record that this process has reached another collective call, which advances its position in the
+        script.
+        """
         self._move_to([self._position[0] + 1, 0])
 
     @_disable_dynamo
