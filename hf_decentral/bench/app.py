@@ -12,35 +12,41 @@ import psutil
 from hf_decentral import files, pictures
 from hf_decentral.bench import launch, variants
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
-from hf_decentral.bench.namespaces import check_requirements
-from hf_decentral.bench.settings import Benchmark, Calibration, Settings
+from hf_decentral.bench.namespaces import check_namespace_requirements
+from hf_decentral.bench.settings import BenchmarkSettings, CalibrationSettings, WorkloadSettings
 from hf_decentral.errors import LaunchError, SettingsError, out_of_range
 
 # Modules that need torch are imported inside functions, so that --help and flag errors are instant.
 _PROCESS_BYTES = 4e8  # memory of a worker that has imported torch and transformers
 
 
-def main(settings: Benchmark | Calibration, words: Sequence[str]) -> None:
-    """Run the benchmark or calibration and report it. Workers started here get ``words`` as arguments."""
-    if isinstance(settings, Calibration):
+def main(settings: BenchmarkSettings | CalibrationSettings, argv: Sequence[str]) -> None:
+    """Run the benchmark or calibration, and report its result.
+
+    Without a launcher this starts the workers, with ``argv`` as their command-line arguments.
+    """
+    if isinstance(settings, CalibrationSettings):
         check_output_path(Path(settings.out))
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
         _run_worker(settings)
         return
     with launch.exit_on_signals():
-        _check_before_launch(settings)
-        _get_report_module(settings).report_result(settings, launch.run_cli_workers(settings, words))
+        _check_settings_and_memory(settings)
+        _get_report_module(settings).report_result(settings, launch.run_cli_workers(settings, argv))
 
 
-def _get_report_module(settings: Settings) -> Any:
+def _get_report_module(settings: WorkloadSettings) -> Any:
     """Return the module that prints and writes the result for these settings."""
     from hf_decentral.bench import calibrate_report, report
 
-    return calibrate_report if isinstance(settings, Calibration) else report
+    return calibrate_report if isinstance(settings, CalibrationSettings) else report
 
 
-def _run_worker(settings: Benchmark | Calibration) -> None:
-    """Run as one worker. Worker 0 writes the result for the parent process, or else reports it."""
+def _run_worker(settings: BenchmarkSettings | CalibrationSettings) -> None:
+    """Run the benchmark or calibration in this worker process.
+
+    Worker 0 writes the result to a file for the process that started it, or prints it under a launcher.
+    """
     from hf_decentral.bench import calibrate, measure
 
     first, file = os.environ["RANK"] == "0", os.environ.get(RESULT_FILE_VARIABLE)
@@ -48,10 +54,10 @@ def _run_worker(settings: Benchmark | Calibration) -> None:
     def save(raw: dict[str, Any]) -> None:
         if first and file is not None:
             files.write_json(Path(file), raw)
-        elif first and isinstance(settings, Calibration):
+        elif first and isinstance(settings, CalibrationSettings):
             files.write_json(Path(settings.out), raw["measured"])
 
-    if isinstance(settings, Calibration):
+    if isinstance(settings, CalibrationSettings):
         raw = calibrate.run_calibration(settings, save)
     else:
         raw = measure.run_benchmark(settings)
@@ -61,11 +67,11 @@ def _run_worker(settings: Benchmark | Calibration) -> None:
         _get_report_module(settings).report_result(settings, raw)
 
 
-def _check_before_launch(settings: Benchmark | Calibration) -> None:
+def _check_settings_and_memory(settings: BenchmarkSettings | CalibrationSettings) -> None:
     """Raise for bad settings, unwritable files or too little memory, before any worker starts."""
     hosts, workers_per_host = settings.workers
     workers = hosts * workers_per_host
-    if isinstance(settings, Benchmark):
+    if isinstance(settings, BenchmarkSettings):
         variants.parse_variants(settings.names, hosts, workers_per_host)
         profile = None if settings.profile is None else f"{settings.profile}/trace.json"
         for path in filter(None, (settings.json, settings.png, profile)):
@@ -77,11 +83,11 @@ def _check_before_launch(settings: Benchmark | Calibration) -> None:
         expected = f"workers from 0 to {workers - 1}"
         raise out_of_range("--slow-worker", max(settings.slow), expected, "lower it")
     if settings.link != "none":
-        check_requirements()
+        check_namespace_requirements()
     from hf_decentral.bench.models import MEMORY_FACTOR, count_parameter_bytes
 
     size = count_parameter_bytes(settings)
-    if isinstance(settings, Benchmark) and settings.memory and settings.shapes != "real":
+    if isinstance(settings, BenchmarkSettings) and settings.memory and settings.shapes != "real":
         size = settings.memory_mb * 2**20
     needed, free = workers * (_PROCESS_BYTES + MEMORY_FACTOR * size), psutil.virtual_memory().available
     if needed > free:
@@ -93,7 +99,7 @@ def _check_before_launch(settings: Benchmark | Calibration) -> None:
 
 
 def check_output_path(path: Path) -> None:
-    """Check before anything is measured that the result can be written, on worker 0's host."""
+    """Check early that the result file can be written; only worker 0's host checks."""
     if os.environ.get("GROUP_RANK", os.environ.get("NODE_RANK", "0")) != "0":
         return
     if not path.parent.is_dir():

@@ -22,10 +22,16 @@ import torch.distributed as dist
 from tqdm import tqdm
 
 from hf_decentral import topology
-from hf_decentral.bench.calibrate_report import FAILURE_KEY, find_disturbances, get_load_per_core
+from hf_decentral.bench.calibrate_report import FAILURE_KEY, find_noisy_measurements, get_load_per_core
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
-from hf_decentral.bench.models import TrainingRun, World, build_model, count_parameter_bytes, init_world
-from hf_decentral.bench.settings import Calibration
+from hf_decentral.bench.models import (
+    TrainingRun,
+    WorkerContext,
+    build_model,
+    count_parameter_bytes,
+    init_worker_context,
+)
+from hf_decentral.bench.settings import CalibrationSettings
 from hf_decentral.bench.variants import Variant, parse_variant
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.hosts import assign_training_hosts
@@ -71,7 +77,7 @@ def make_progress_bar(seconds: float, shown: bool) -> Callable[[str], None]:
 
 
 def run_calibration(
-    settings: Calibration, save_partial: Callable[[dict[str, Any]], object]
+    settings: CalibrationSettings, save_partial: Callable[[dict[str, Any]], object]
 ) -> dict[str, Any]:
     """Join the process group, and measure the cluster. Collective.
 
@@ -87,26 +93,30 @@ def run_calibration(
     loaded = get_load_per_core()
     progress = make_progress_bar(settings.seconds, os.environ["RANK"] == "0")
     try:
-        world = init_world(settings)
+        world = init_worker_context(settings)
         with translate_connection_errors():
             own = time_steps(settings, world, STEPS_SHARE * settings.seconds, progress)
             measurements = _measure_cluster(own, settings, world, progress)
             loads = world.gather(loaded)
         measurements.about["load"] = loads
         measured = measurements.to_measured(measurements.steps, _describe_model(settings))
-        disturbed = find_disturbances(measurements.steps, measurements.probed, measured, loads)
+        disturbed = find_noisy_measurements(measurements.steps, measurements.probed, measured, loads)
         if world.workers > 1 and (settings.force or not disturbed):
-            incomplete = _note_failure(measured, _overhead_error("a worker was killed"))
+            incomplete = _add_failure_note(measured, _overhead_measurement_error("a worker was killed"))
             save_partial({"measured": to_file_content(incomplete), "disturbed": disturbed})
-            measured = _add_overheads(measured, measurements, settings, world, progress)
+            measured = _add_communication_overheads(measured, measurements, settings, world, progress)
         return {"measured": to_file_content(measured), "disturbed": disturbed}
     finally:
         if dist.is_initialized():
             dist.destroy_process_group()
 
 
-def time_steps(settings: Calibration, world: World, seconds: float, progress: Progress) -> StepSummary:
-    """Time steps without communication, the same number on every worker. Collective."""
+def time_steps(
+    settings: CalibrationSettings, world: WorkerContext, seconds: float, progress: Progress
+) -> StepSummary:
+    """Time training steps without communication for about ``seconds``, equally many on every worker.
+    Collective.
+    """
     trainee = TrainingRun(parse_variant("none"), settings, world)
     optimizer: Any = trainee.loop.optimizer  # never None without communication
     timer = StepTimer(optimizer, trainee.loop.module)
@@ -141,7 +151,7 @@ def _free_memory(device: torch.device) -> None:
 
 
 def _measure_cluster(
-    own: StepSummary, settings: Calibration, world: World, progress: Progress
+    local_steps: StepSummary, settings: CalibrationSettings, world: WorkerContext, progress: Progress
 ) -> Measurements:
     """Measure the links and codecs, and gather the results of all workers. Collective."""
     device, places = world.device, world.gather(locate_process())
@@ -151,12 +161,12 @@ def _measure_cluster(
     with torch.device("meta"):
         shapes = get_trained_shapes(build_model(settings).parameters())
     measurements = measure_cluster(
-        world.gather(own),
+        world.gather(local_steps),
         shapes,
         hosts,
         device,
         world.gather,
-        parameter_bytes=own.parameter_bytes,
+        parameter_bytes=local_steps.parameter_bytes,
         link_seconds=LINKS_SHARE * settings.seconds,
         codec_seconds=CODECS_SHARE * settings.seconds / 2,
         progress=progress,
@@ -170,17 +180,24 @@ def _measure_cluster(
     return replace(measurements, about=about)
 
 
-def _describe_model(settings: Calibration) -> str:
+def _describe_model(settings: CalibrationSettings) -> str:
     if settings.step_seconds:
         size = count_parameter_bytes(settings) if settings.shapes == "real" else settings.parameter_bytes
         return f"{1e3 * settings.step_seconds:g} ms emulated, {size / 1e6:g} MB"
     return f"{settings.model}, {settings.batch_size} x {settings.block_size}"
 
 
-def _add_overheads(
-    measured: Measured, measurements: Measurements, settings: Calibration, world: World, progress: Progress
+def _add_communication_overheads(
+    measured: Measured,
+    measurements: Measurements,
+    settings: CalibrationSettings,
+    world: WorkerContext,
+    progress: Progress,
 ) -> Measured:
-    """Return ``measured`` with the communication overheads, or with the reason they could not be measured.
+    """Measure how much communication slows real steps, and return ``measured`` with these overheads.
+    Collective.
+
+    If the measurement fails on CPUs, the reason is stored in the result instead.
 
     Raises:
         LaunchError: the measurement failed on accelerators, where the other workers might hang.
@@ -190,8 +207,11 @@ def _add_overheads(
     settings = replace(settings, apart=len(set(measured.hosts)) == measured.workers)
     try:
         with translate_connection_errors():
-            workload, names = measured, [name for _, name in _list_overhead_topologies(measured)]
-            least = sum(predict_without_overhead(measured, name)[0] for name in names)
+            workload, names = (
+                measured,
+                [name for _, name in _list_topologies_for_overhead_measurement(measured)],
+            )
+            least = sum(predict_step_time_without_overhead(measured, name)[0] for name in names)
             least *= _WARMUP + _MIN_OVERHEAD_STEPS
             if least > _MAX_OVERHEAD_OVERRUN * seconds:
                 alone = _SOLO_STEPS * measured.cluster.distribution.mean
@@ -201,23 +221,23 @@ def _add_overheads(
                     world.gather(time_steps(settings, world, share * alone, progress))
                 )
             make = partial(TrainingRun, settings=settings, world=world)
-            extra = measure_overheads(workload, make, world, seconds, progress)
+            extra = measure_communication_overheads(workload, make, world, seconds, progress)
     except Exception as error:  # keep the earlier measurements, whatever went wrong
-        failure = _overhead_error(f"{type(error).__name__}: {error}")
+        failure = _overhead_measurement_error(f"{type(error).__name__}: {error}")
         if world.device.type != "cpu":
             raise failure from error
-        return _note_failure(measured, failure)
+        return _add_failure_note(measured, failure)
     scale = measured.work.parameter_bytes / workload.work.parameter_bytes
     work: dict[str, Any] = {name: scale * value for name, value in extra.items()}
     return replace(measured, work=replace(measured.work, **work))
 
 
-def _note_failure(measured: Measured, failure: LaunchError) -> Measured:
+def _add_failure_note(measured: Measured, failure: LaunchError) -> Measured:
     return replace(measured, about={**measured.about, FAILURE_KEY: " ".join(str(failure).split())})
 
 
-def _overhead_error(cause: str) -> LaunchError:
-    """Return the error for a failure of the last phase, which times steps with communication."""
+def _overhead_measurement_error(cause: str) -> LaunchError:
+    """Return the error for a calibration that could not time training steps with communication."""
     return LaunchError(
         f"the steps with communication could not be measured ({cause.rstrip('.')})",
         "everything else was measured; plan will assume that communication does not slow the compute",
@@ -225,8 +245,12 @@ def _overhead_error(cause: str) -> LaunchError:
     )
 
 
-def shrink_workload(settings: Calibration, measured: Measured, worker: int, share: float) -> Calibration:
-    """Return settings for an emulated model with ``share`` of the parameters and of the step time."""
+def shrink_workload(
+    settings: CalibrationSettings, measured: Measured, worker: int, share: float
+) -> CalibrationSettings:
+    """Return settings for a smaller emulated model, with the fraction ``share`` of the measured size and step
+    time.
+    """
     own = measured.cluster.distribution.mean * measured.cluster.slow.get(worker, 1.0)
     return replace(
         settings,
@@ -236,8 +260,12 @@ def shrink_workload(settings: Calibration, measured: Measured, worker: int, shar
     )
 
 
-def _list_overhead_topologies(measured: Measured) -> Iterator[tuple[str, str]]:
-    """Yield each overhead field of :class:`Work` with a topology that exposes it; a field may repeat."""
+def _list_topologies_for_overhead_measurement(measured: Measured) -> Iterator[tuple[str, str]]:
+    """Yield pairs of a communication overhead (a field name of :class:`Work`) and a topology to measure it
+    with.
+
+    An overhead may appear with several topologies.
+    """
     # Each worker sends one copy at a time.
     yield "message_overhead_seconds", "one_peer_exponential"
     if len(set(measured.hosts)) == measured.workers:
@@ -250,20 +278,24 @@ def _list_overhead_topologies(measured: Measured) -> Iterator[tuple[str, str]]:
     yield "allreduce_overhead_seconds", ALLREDUCE
 
 
-def measure_overheads(
+def measure_communication_overheads(
     measured: Measured,
-    make: Callable[[Variant], TrainingRun],
-    world: World,
+    make_run: Callable[[Variant], TrainingRun],
+    world: WorkerContext,
     seconds: float,
     progress: Progress,
 ) -> dict[str, float]:
-    """Return how much longer real steps take than predicted, by field name of :class:`Work`. Collective."""
+    """Train with several topologies, and return how many seconds longer their steps take than predicted.
+    Collective.
+
+    The keys are the overhead fields of :class:`Work`.
+    """
     extra: dict[str, list[float]] = {}
-    share = seconds / len(list(_list_overhead_topologies(measured)))
-    for overhead, name in _list_overhead_topologies(measured):
-        expected, copies = predict_without_overhead(measured, name)
+    share = seconds / len(list(_list_topologies_for_overhead_measurement(measured)))
+    for overhead, name in _list_topologies_for_overhead_measurement(measured):
+        expected, copies = predict_step_time_without_overhead(measured, name)
         steps = int(min(max(share / expected - _WARMUP, _MIN_OVERHEAD_STEPS), _MAX_OVERHEAD_STEPS))
-        trainee = make(parse_variant(_get_ddp_variant(measured) if name == ALLREDUCE else name))
+        trainee = make_run(parse_variant(_get_ddp_variant_name(measured) if name == ALLREDUCE else name))
         took, _ = trainee.time_steps(0, _WARMUP, steps + steps % 2)
         trainee.close()
         del trainee
@@ -273,14 +305,20 @@ def measure_overheads(
     return {overhead: fmean(values) for overhead, values in extra.items()}
 
 
-def _get_ddp_variant(measured: Measured) -> str:
+def _get_ddp_variant_name(measured: Measured) -> str:
     """Return the name of the DDP variant with the bucket size that the planner assumes."""
     size = build_method(measured, Candidate(ALLREDUCE, PLAIN)).bucket_bytes
     return "ddp" if size == DDP_BUCKET else f"ddp:{size / MIB:g}mb"
 
 
-def predict_without_overhead(measured: Measured, name: str) -> tuple[float, float]:
-    """Return the predicted step time without overhead, and the number of copies that a worker sends."""
-    rounds = None if name == ALLREDUCE else topology.build(name, measured.workers, measured.hosts)
-    took, sent = simulate_step_time(measured, build_method(measured, Candidate(name, PLAIN, rounds)))
+def predict_step_time_without_overhead(measured: Measured, topology_name: str) -> tuple[float, float]:
+    """Return a topology's step time as predicted from link rates alone, and how many copies of the parameters
+    a worker sends per step.
+    """
+    rounds = (
+        None
+        if topology_name == ALLREDUCE
+        else topology.build(topology_name, measured.workers, measured.hosts)
+    )
+    took, sent = simulate_step_time(measured, build_method(measured, Candidate(topology_name, PLAIN, rounds)))
     return took, 1.0 if rounds is None else sent / measured.work.parameter_bytes

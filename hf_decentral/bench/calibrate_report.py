@@ -13,10 +13,10 @@ import psutil
 from rich.table import Table
 
 from hf_decentral import files
-from hf_decentral.bench.settings import Calibration
+from hf_decentral.bench.settings import CalibrationSettings
 from hf_decentral.errors import LaunchError
 from hf_decentral.timing.describe import get_link_estimates
-from hf_decentral.timing.measured import LinkEstimate, Measured, ProbeResult, from_file_content
+from hf_decentral.timing.measured import LinkEstimate, LinkProbeResult, Measured, deserialize_cluster
 from hf_decentral.timing.timers import StepSummary
 from hf_decentral.timing.units import bits_per_second
 
@@ -35,8 +35,8 @@ def get_load_per_core() -> float:
     return float(psutil.getloadavg()[0]) / (psutil.cpu_count() or 1)
 
 
-def find_disturbances(
-    steps: Sequence[StepSummary], probed: ProbeResult, measured: Measured, loads: Sequence[float]
+def find_noisy_measurements(
+    steps: Sequence[StepSummary], probed: LinkProbeResult, measured: Measured, loads: Sequence[float]
 ) -> list[str]:
     """Return a message for each measurement whose repeats varied too much."""
     notes = []
@@ -47,7 +47,7 @@ def find_disturbances(
             notes.append(
                 f"worker {worker} took {_format_ms(min(seconds))} to {_format_ms(max(seconds))} "
                 f"to compute a step (quartiles {spread:.0%} apart, at most {MAX_STEP_SPREAD:.0%}"
-                f"{_describe_load(loads[worker])})"
+                f"{_describe_cpu_load(loads[worker])})"
             )
     step = measured.cluster.distribution.mean
     for name, line in get_link_estimates(probed).items():
@@ -55,25 +55,25 @@ def find_disturbances(
         if line.spread > MAX_LINK_SPREAD and line.spread * transfer_seconds > NEGLIGIBLE_STEP_SHARE * step:
             notes.append(
                 f"{_LINK_TITLES[name]} repeated a message with quartiles {line.spread:.0%} apart "
-                f"(at most {MAX_LINK_SPREAD:.0%}{_describe_slow_hosts(line)}{_describe_load(max(loads))})"
+                f"(at most {MAX_LINK_SPREAD:.0%}{_describe_slow_hosts(line)}{_describe_cpu_load(max(loads))})"
             )
     return notes
 
 
-def find_slow_hosts(line: LinkEstimate) -> dict[int, float]:
-    """Return the hosts whose rate is far below the median, with their share of it."""
-    middle = median([rate for rate in line.rates if rate > 0] or [0.0])  # 0: it has no such link
+def find_slow_hosts(link: LinkEstimate) -> dict[int, float]:
+    """Return the hosts whose link rate is far below the median host's, each with its fraction of it."""
+    middle = median([rate for rate in link.rates if rate > 0] or [0.0])  # 0: it has no such link
     return {
-        host: rate / middle for host, rate in enumerate(line.rates) if 0 < rate < SLOW_HOST_RATIO * middle
+        host: rate / middle for host, rate in enumerate(link.rates) if 0 < rate < SLOW_HOST_RATIO * middle
     }
 
 
-def _describe_slow_hosts(line: LinkEstimate) -> str:
-    shares = find_slow_hosts(line).items()
+def _describe_slow_hosts(link: LinkEstimate) -> str:
+    shares = find_slow_hosts(link).items()
     return "".join(f"; host {host} has {share:.0%} of the others' rate" for host, share in shares)
 
 
-def _describe_load(load: float) -> str:
+def _describe_cpu_load(load: float) -> str:
     return f"; its host had a load of {load:.1f} per core beforehand" if load > HIGH_LOAD else ""
 
 
@@ -81,8 +81,10 @@ def _format_ms(seconds: float) -> str:
     return f"{seconds * 1e3:.4g} ms"
 
 
-def report_result(settings: Calibration, raw: Mapping[str, Any]) -> None:
-    """Write and print a calibration; raise instead if it was disturbed and not forced."""
+def report_result(settings: CalibrationSettings, raw: Mapping[str, Any]) -> None:
+    """Write the cluster file and print its figures; raise instead if the measurements were too noisy, unless
+    ``--force`` was given.
+    """
     if raw["disturbed"] and not settings.force:
         raise LaunchError(
             f"the measurement was disturbed: {'; '.join(raw['disturbed'])}",
@@ -91,11 +93,11 @@ def report_result(settings: Calibration, raw: Mapping[str, Any]) -> None:
             "for more repeats; --force writes it anyway, with its uncertainty",
         )
     files.write_json(Path(settings.out), raw["measured"])
-    measured = from_file_content(raw["measured"], settings.out)
+    measured = deserialize_cluster(raw["measured"], settings.out)
     hosts = len(set(measured.hosts))
     title = f"{measured.workers} workers on {hosts} host{'s' if hosts > 1 else ''}, {measured.model}"
     table = Table("what", "measured", "uncertainty, +-", title=title, header_style="bold")
-    for row in format_rows(measured):
+    for row in format_calibration_rows(measured):
         table.add_row(*row)
     console = files.make_console()
     console.print(table)
@@ -106,8 +108,8 @@ def report_result(settings: Calibration, raw: Mapping[str, Any]) -> None:
         console.print(note, markup=False, soft_wrap=True)
 
 
-def format_rows(measured: Measured) -> Iterator[tuple[str, str, str]]:
-    """Yield the rows of the table: quantity, measured value and uncertainty."""
+def format_calibration_rows(measured: Measured) -> Iterator[tuple[str, str, str]]:
+    """Yield the rows of the calibration's table: quantity, measured value and uncertainty."""
     cluster, work = measured.cluster, measured.work
     uncertainty = {name: f"{value:.1%}" for name, value in measured.uncertainty.items()}
     mean = cluster.distribution.mean

@@ -21,15 +21,15 @@ from hf_decentral.run.loop import UnmodifiedLoopPlugin
 from hf_decentral.trainer.trainers import Decentralized
 
 
-class _Stop(BaseException):
-    """Ends the script; not an Exception, so that the script's own handlers let it pass."""
+class _StopScript(BaseException):
+    """Ends the user's script once it is measured; not an Exception, so that the script does not catch it."""
 
 
 def _skip_saving(*args: Any, **kwargs: Any) -> None:
     """Do nothing instead of saving: a measurement must not overwrite a real run's checkpoints."""
 
 
-def _run_until_measured(words: Sequence[str], out: Path) -> None:
+def _run_script_until_measured(argv: Sequence[str], out: Path) -> None:
     plugins: list[DecentralizedPlugin] = []
     attach = DecentralizedPlugin.attach
 
@@ -47,7 +47,7 @@ def _run_until_measured(words: Sequence[str], out: Path) -> None:
                 "calibrate with a --model of similar size, or with --step-seconds and --parameter-bytes",
             )
         if any(plugin.topology != AUTO for plugin in plugins):
-            raise _Stop
+            raise _StopScript
 
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
@@ -55,10 +55,10 @@ def _run_until_measured(words: Sequence[str], out: Path) -> None:
         patch.object(Decentralized, "_save_atomically", _skip_saving),
         patch.object(UnmodifiedLoopPlugin, "_save_state", _skip_saving),
         register_optimizer_step_post_hook(stop_when_measured),
-        suppress(_Stop),
+        suppress(_StopScript),
     ):
         try:
-            run.main(words)
+            run.main(argv)
         except SystemExit as end:
             if end.code:
                 raise
@@ -68,11 +68,13 @@ def _get_mtime(path: Path) -> int | None:
     return path.stat().st_mtime_ns if path.exists() else None
 
 
-def calibrate_script(words: Sequence[str], out: Path) -> None:
-    """Run a script with its arguments until it is measured, and write the cluster file. Collective."""
+def calibrate_script(argv: Sequence[str], out: Path) -> None:
+    """Run a training script until its step times and links are measured, and write the cluster file.
+    Collective.
+    """
     out = out.absolute()  # the script may change the directory
     before = _get_mtime(out)
-    _run_until_measured(words, out)
+    _run_script_until_measured(argv, out)
     if os.environ["RANK"] == "0" and _get_mtime(out) == before:
         raise LaunchError(
             f"the script ended and {out} was not written",

@@ -21,10 +21,12 @@ _FRAME_BYTES, _IDLE_SECONDS = 70_000, 0.1
 
 
 @contextmanager
-def delay_line(first: str, second: str, seconds: float) -> Iterator[None]:
-    """Create two devices, joined like a veth pair; frames from the first to the second take ``seconds``."""
+def open_delayed_link(first: str, second: str, seconds: float) -> Iterator[None]:
+    """Create two linked network devices for a ``with`` block; frames from ``first`` to ``second`` are delayed
+    by ``seconds``.
+    """
     stop = threading.Event()
-    with _open_tap(first) as near, _open_tap(second) as far:
+    with _open_tap_device(first) as near, _open_tap_device(second) as far:
         threads = [
             threading.Thread(target=_relay_frames, args=(*direction, stop), daemon=True)
             for direction in ((near, far, seconds), (far, near, 0.0))
@@ -40,7 +42,7 @@ def delay_line(first: str, second: str, seconds: float) -> Iterator[None]:
 
 
 @contextmanager
-def _open_tap(name: str) -> Iterator[int]:
+def _open_tap_device(name: str) -> Iterator[int]:
     import fcntl  # POSIX only, and every command imports this module
 
     with ExitStack() as stack:

@@ -32,8 +32,8 @@ class CheckResult(NamedTuple):
     fix: str = ""
 
 
-def _make_result(name: str, state: str, fix: str = "", status: Status = "fail") -> CheckResult:
-    """Return a result whose status is ``status`` if there is a fix, and ``"ok"`` otherwise."""
+def _make_check_result(name: str, state: str, fix: str = "", status: Status = "fail") -> CheckResult:
+    """Return a check's result: ``"ok"`` if no ``fix`` is given, and ``status`` otherwise."""
     return CheckResult(name, status if fix else "ok", state, fix)
 
 
@@ -43,21 +43,21 @@ def check_torch_build(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     import torch.distributed as dist
 
     old = tuple(int(part) for part in torch.__version__.split("+")[0].split(".")[:2]) < (2, 9)
-    yield _make_result("torch", torch.__version__, "pip install 'torch>=2.9'" if old else "")
+    yield _make_check_result("torch", torch.__version__, "pip install 'torch>=2.9'" if old else "")
     device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
     count = torch.accelerator.device_count()
-    yield _make_result(
+    yield _make_check_result(
         "devices", f"{count} x {device.type}" if device else f"no accelerator, {os.cpu_count()} CPUs"
     )
     if not dist.is_available():
-        yield _make_result(
+        yield _make_check_result(
             "backends", "torch was built without torch.distributed", "install another torch build"
         )
         return
     backends = [name for name in ("gloo", "nccl", "xccl", "mpi") if dist.is_backend_available(name)]
     needed = {"gloo", "nccl"} if device is not None and device.type == "cuda" else {"gloo"}
     fix = "install a torch build with gloo, and with nccl for NVIDIA GPUs"
-    yield _make_result("backends", ", ".join(backends) or "none", "" if needed <= {*backends} else fix)
+    yield _make_check_result("backends", ", ".join(backends) or "none", "" if needed <= {*backends} else fix)
 
 
 def check_libraries(environment: Mapping[str, str]) -> Iterator[CheckResult]:
@@ -67,8 +67,8 @@ def check_libraries(environment: Mapping[str, str]) -> Iterator[CheckResult]:
         try:
             versions.append(f"{name} {metadata.version(name)}")
         except metadata.PackageNotFoundError:
-            yield _make_result(name, "not installed", f"pip install {name}")
-    yield _make_result("libraries", ", ".join(versions))
+            yield _make_check_result(name, "not installed", f"pip install {name}")
+    yield _make_check_result("libraries", ", ".join(versions))
 
 
 def check_world(environment: Mapping[str, str]) -> Iterator[CheckResult]:
@@ -87,12 +87,12 @@ def check_world(environment: Mapping[str, str]) -> Iterator[CheckResult]:
         if torch.distributed.is_initialized():
             torch.distributed.destroy_process_group()  # this process will not train
         state = f"the launcher started {started} processes, Accelerate sees {seen}"
-        yield _make_result("world", state, fix if seen != int(started) else "")
+        yield _make_check_result("world", state, fix if seen != int(started) else "")
     elif not torch.accelerator.is_available() and not cpu:
         state = "no accelerator: a plain Accelerator() sees one process however many are launched, silently"
-        yield _make_result("world", state, fix, "warn")
+        yield _make_check_result("world", state, fix, "warn")
     else:
-        yield _make_result("world", "not launched; Accelerate would see every process")
+        yield _make_check_result("world", "not launched; Accelerate would see every process")
 
 
 def check_loopback(environment: Mapping[str, str]) -> Iterator[CheckResult]:
@@ -101,15 +101,15 @@ def check_loopback(environment: Mapping[str, str]) -> Iterator[CheckResult]:
         with socket.create_server(("127.0.0.1", 0)) as server:
             port = server.getsockname()[1]
             socket.create_connection(("127.0.0.1", port), timeout=5).close()
-        yield _make_result("loopback", f"bound and reached port {port}")
+        yield _make_check_result("loopback", f"bound and reached port {port}")
     except OSError as error:
-        yield _make_result("loopback", str(error), "allow connections on 127.0.0.1 (sandbox, firewall)")
+        yield _make_check_result("loopback", str(error), "allow connections on 127.0.0.1 (sandbox, firewall)")
     try:
         socket.create_server(("", 29500)).close()
-        yield _make_result("port 29500", "free")
+        yield _make_check_result("port 29500", "free")
     except OSError as error:
         fix = "set main_process_port: 0 (one machine) or another port in the launch file"
-        yield _make_result("port 29500", f"the launcher's default port: {error}", fix, "warn")
+        yield _make_check_result("port 29500", f"the launcher's default port: {error}", fix, "warn")
 
 
 def check_host_name(environment: Mapping[str, str]) -> Iterator[CheckResult]:
@@ -118,7 +118,7 @@ def check_host_name(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     known = ", ".join(sorted(psutil.net_if_addrs()))
     if interface:
         there = {*interface.split(",")} <= {*known.split(", ")}
-        yield _make_result(
+        yield _make_check_result(
             "interface", f"GLOO_SOCKET_IFNAME={interface}", "" if there else f"set it to one of {known}"
         )
         return
@@ -126,22 +126,22 @@ def check_host_name(environment: Mapping[str, str]) -> Iterator[CheckResult]:
         address = socket.gethostbyname(name)
     except OSError as error:
         fix = f"add {name} to /etc/hosts, or export GLOO_SOCKET_IFNAME=lo (one machine)"
-        yield _make_result("host name", f"{name} has no address ({error})", fix)
+        yield _make_check_result("host name", f"{name} has no address ({error})", fix)
         return
     if address.startswith("127."):
         address += "; on several machines the interface is taken from the route to the first one"
-    yield _make_result("host name", f"{name} is {address}")
+    yield _make_check_result("host name", f"{name} is {address}")
 
 
 def check_shared_memory(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     """Check that /dev/shm has room for DataLoader workers and NCCL."""
     place = Path("/dev/shm")
     if not place.is_dir():
-        yield _make_result("shared memory", "no /dev/shm", "keep num_workers=0 in loaders", "warn")
+        yield _make_check_result("shared memory", "no /dev/shm", "keep num_workers=0 in loaders", "warn")
         return
     free = shutil.disk_usage(place).free / 2**20
     fix = "docker run --shm-size=2g (or --ipc=host), or keep num_workers=0 in loaders"
-    yield _make_result(
+    yield _make_check_result(
         "shared memory", f"{free:,.0f} MiB free in /dev/shm", fix if free < 512 else "", "warn"
     )
 
@@ -160,9 +160,9 @@ def check_settings(environment: Mapping[str, str]) -> Iterator[CheckResult]:
                 f"no topology is named, so unmodified scripts and the Trainer {kept}; with "
                 f"DecentralizedPlugin() or --optim accumadam: {state}"
             )
-        yield _make_result("settings", state)
+        yield _make_check_result("settings", state)
     except DecentralizedError as error:
-        yield _make_result("settings", str(error), "fix that variable or file")
+        yield _make_check_result("settings", str(error), "fix that variable or file")
 
 
 def _has_sharded_workers(content: Mapping[str, Any]) -> bool:
@@ -180,7 +180,7 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
 
     file = path or Path(default_config_file)
     if path is None and not file.is_file():
-        yield _make_result(
+        yield _make_check_result(
             "launch file", "no default one; name one of accelerate_configs/ with --config_file"
         )
         return
@@ -189,7 +189,9 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
         content = read_launch_file(file, named_by)
         read_settings(file, named_by, NAMES, plain=False)
     except DecentralizedError as error:
-        yield _make_result("launch file", str(error), "fix it, or write it again with `accelerate config`")
+        yield _make_check_result(
+            "launch file", str(error), "fix it, or write it again with `accelerate config`"
+        )
         return
     kind, workers = str(content.get("distributed_type", "NO")), content.get("num_processes", 1)
     state, fix = f"{file}: {kind}, {workers} processes", ""
@@ -206,7 +208,7 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
             "distributed_type: MULTI_GPU, or FSDP with several workers as in "
             "accelerate_configs/sharded_workers.yaml"
         )
-    yield _make_result("launch file", state, fix)
+    yield _make_check_result("launch file", state, fix)
 
 
 _EXCHANGE_TIMEOUT = 400  # seconds; enough for a busy machine that compiles
@@ -223,20 +225,24 @@ def check_exchange(environment: Mapping[str, str], compiled: bool = False) -> It
         return  # only rank 0 prints, and more processes would compete for the GPUs
     gpus = min(torch.cuda.device_count(), _WORKERS)
     began = time.monotonic()
-    passed, report = _run_verification(environment, gpus if gpus > 1 else _WORKERS, compiled)
+    passed, report = _run_verification_processes(environment, gpus if gpus > 1 else _WORKERS, compiled)
     state = f"{report}; {time.monotonic() - began:.0f} s" + ("; NCCL needs two GPUs" if gpus == 1 else "")
     network = "run again with NCCL_DEBUG=WARN" if gpus > 1 else "export GLOO_SOCKET_IFNAME=lo"
     fix = (
         f"do not train with a method whose error is too large; if the processes could not connect, {network}"
     )
-    yield _make_result("exchange", state, "" if passed else fix)
+    yield _make_check_result("exchange", state, "" if passed else fix)
     if NO_COMPILER in report:
         fix = "install a C++ compiler, and Triton for GPUs; large models quantize more slowly without them"
-        yield _make_result("compiler", NO_COMPILER, fix, "warn")
+        yield _make_check_result("compiler", NO_COMPILER, fix, "warn")
 
 
-def _run_verification(environment: Mapping[str, str], count: int, compiled: bool) -> tuple[bool, str]:
-    """Run ``bench.verify`` in ``count`` processes; return whether it passed, and its report or error."""
+def _run_verification_processes(
+    environment: Mapping[str, str], count: int, compiled: bool
+) -> tuple[bool, str]:
+    """Check gossip and quantized All-Reduce in ``count`` new processes; return whether all passed, and a
+    report.
+    """
     shared = {name: value for name, value in environment.items() if not name.startswith("TORCHELASTIC_")}
     shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
     shared |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(count))
@@ -283,7 +289,7 @@ def run_checks(
         except Exception as error:  # one broken check must not hide the others
             cause = f"{type(error).__name__}: {error}"
             checks.append(
-                _make_result(
+                _make_check_result(
                     check.__name__.removeprefix("check_"), cause, "the check itself failed; read its message"
                 )
             )

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.bench.namespaces import Namespaces
-from hf_decentral.bench.settings import Settings
+from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.errors import LaunchError
 
 RESULT_FILE_VARIABLE = "HF_DECENTRAL_BENCH"
@@ -29,7 +29,8 @@ _PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 
 
 def reserve_port() -> int:
-    """Return a free loopback port that no other socket is assigned while the workers import torch.
+    """Return a free loopback port for the workers' rendezvous, which the system will not hand out for a
+    minute.
 
     A closed connection leaves it in TIME_WAIT for a minute. Torch's store binds it with SO_REUSEADDR.
     """
@@ -38,7 +39,7 @@ def reserve_port() -> int:
         return int(server.getsockname()[1])
 
 
-class Loopback:
+class LoopbackHosts:
     """Hosts without network emulation: local processes that communicate over loopback."""
 
     def __init__(self, hosts: int) -> None:
@@ -54,20 +55,20 @@ class Loopback:
         return list(command)
 
 
-Hosts = Namespaces | Loopback
+Hosts = Namespaces | LoopbackHosts
 """The kinds of hosts on which workers can be started."""
 
 
-def run_cli_workers(settings: Settings, words: Sequence[str]) -> dict[str, Any]:
-    """Run ``hf-decentral`` with the arguments ``words`` on every worker, and return worker 0's result."""
+def run_cli_workers(settings: WorkloadSettings, argv: Sequence[str]) -> dict[str, Any]:
+    """Run ``hf-decentral`` with the arguments ``argv`` on every worker, and return worker 0's result."""
     hosts, workers_per_host = settings.workers
     with tempfile.TemporaryDirectory(prefix="hfd-bench-") as folder:
         result = Path(folder) / "result.json"
-        command = [sys.executable, "-m", "hf_decentral.cli", *words]
+        command = [sys.executable, "-m", "hf_decentral.cli", *argv]
         more = {RESULT_FILE_VARIABLE: str(result)}
         try:
             if settings.link == "none":
-                run_workers(Loopback(hosts), workers_per_host, command, more)
+                run_workers(LoopbackHosts(hosts), workers_per_host, command, more)
             else:
                 with Namespaces(settings.get_link_rates(hosts), settings.latency) as shaped:
                     run_workers(shaped, workers_per_host, command, more)
@@ -125,14 +126,14 @@ def terminate_workers(workers: Sequence[subprocess.Popen[bytes]]) -> None:
     """Stop the running workers and their children: SIGTERM first, then SIGKILL after a grace period."""
     running = [worker for worker in workers if worker.poll() is None]
     for worker in running:
-        _signal_group(worker, signal.SIGTERM)
+        _signal_process_group(worker, signal.SIGTERM)
     until = time.monotonic() + _GRACE_SECONDS
     for worker in running:
         try:
             worker.wait(max(0.0, until - time.monotonic()))
         except (subprocess.TimeoutExpired, KeyboardInterrupt):
             until = 0.0  # a second Ctrl-C: no more grace
-            _signal_group(worker, signal.SIGKILL)
+            _signal_process_group(worker, signal.SIGKILL)
             worker.wait()
 
 
@@ -175,12 +176,12 @@ def _make_shared_env(hosts: Hosts, workers: int, workers_per_host: int) -> dict[
 
 
 def _start_worker(
-    words: Sequence[str], environment: Mapping[str, str], log: Path, shown: bool
+    command: Sequence[str], environment: Mapping[str, str], log: Path, shown: bool
 ) -> subprocess.Popen[bytes]:
     """Start a worker in its own session, so that Ctrl-C reaches only this process, which then stops it."""
     with log.open("wb") as stream:
         return subprocess.Popen(
-            words,
+            command,
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=None if shown else subprocess.DEVNULL,
@@ -210,8 +211,8 @@ def _wait_for_workers(workers: Sequence[subprocess.Popen[bytes]]) -> int | None:
         time.sleep(_POLL_SECONDS)
 
 
-def _signal_group(worker: subprocess.Popen[bytes], number: int) -> None:
+def _signal_process_group(worker: subprocess.Popen[bytes], signum: int) -> None:
     try:
-        os.killpg(worker.pid, number)
+        os.killpg(worker.pid, signum)
     except ProcessLookupError:
         worker.poll()

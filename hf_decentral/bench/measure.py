@@ -22,13 +22,13 @@ from tqdm import tqdm
 from hf_decentral.bench.models import (
     MEMORY_FACTOR,
     TrainingRun,
-    World,
+    WorkerContext,
     count_parameter_bytes,
-    increase_per_step,
-    init_world,
+    counter_increase_per_step,
+    init_worker_context,
 )
 from hf_decentral.bench.namespaces import read_host_sent_bytes
-from hf_decentral.bench.settings import Benchmark
+from hf_decentral.bench.settings import BenchmarkSettings
 from hf_decentral.bench.variants import BUCKETS, Variant, parse_variants
 from hf_decentral.engine import Gossip
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
@@ -42,7 +42,7 @@ _SMALL, _LARGE = 64 * 1024, 32 * 1024 * 1024
 _FIRST_STEPS = 3  # after building: DDP rebuilds its buckets, PowerSGD begins to compress
 
 
-def count_socket_bytes() -> int:
+def count_socket_sent_bytes() -> int:
     """Return the bytes that this process has sent over its open TCP connections, without headers."""
     total = 0
     for name in os.listdir("/proc/self/fd"):
@@ -55,10 +55,11 @@ def count_socket_bytes() -> int:
     return total
 
 
-def make_byte_counter(
+def make_sent_bytes_counter(
     shaped: bool, local_rank: int, backend: str
 ) -> Callable[[Gossip | QuantizedAllReduce | None], float | None]:
-    """Return a function that counts this worker's sent bytes; a host's counts sum to its total.
+    """Return a function that counts the bytes this worker has sent; the counts of a host's workers sum to its
+    total.
 
     On a shaped host, local rank 0 reads the traffic shaper. Otherwise gloo's sockets are read, on Linux.
     With other backends only this package's variants count bytes; the others give None.
@@ -66,11 +67,11 @@ def make_byte_counter(
     if shaped:
         return lambda handle: float(read_host_sent_bytes()) if local_rank == 0 else 0.0
     if backend == "gloo" and hasattr(socket, "TCP_INFO"):
-        return lambda handle: float(count_socket_bytes())
+        return lambda handle: float(count_socket_sent_bytes())
     return lambda handle: None if handle is None else handle.sent_bytes
 
 
-class PeakMemory:
+class PeakMemoryTracker:
     """Tracks a process's peak memory above its usage at construction.
 
     On the CPU this is the resident set's high-water mark, or its final value if Linux cannot reset the mark.
@@ -94,7 +95,7 @@ class PeakMemory:
             Path("/proc/self/clear_refs").write_text(_CLEAR_PEAK)
             self._was_reset = True
 
-    def get_increase(self) -> int:
+    def get_peak_increase_bytes(self) -> int:
         """Return the peak since :meth:`reset` minus the usage at construction, in bytes."""
         if self._cuda is not None:
             return torch.cuda.max_memory_allocated(self._cuda) - self._before
@@ -111,7 +112,8 @@ class PeakMemory:
 
 @contextmanager
 def release_freed_memory() -> Iterator[None]:
-    """Make glibc return freed memory to the system inside the block, so the resident set shows real usage.
+    """Make glibc return freed memory to the system in a ``with`` block, so that the resident set shows real
+    usage.
 
     Otherwise glibc caches some of it, and a variant that moves the parameters once would seem to hold them
     twice. Afterwards caching is set to its maximum, so that timed steps are not slowed down.
@@ -127,7 +129,7 @@ def release_freed_memory() -> Iterator[None]:
 
 
 class BlockSample(NamedTuple):
-    """One worker's per-step measurements in one block of a variant."""
+    """One worker's mean step time, bytes sent and waiting time over a block of consecutive steps."""
 
     seconds: float
     sent_bytes: float | None  # this worker's share of its host's; None if not counted
@@ -136,7 +138,7 @@ class BlockSample(NamedTuple):
 
 @dataclass
 class VariantResult:
-    """One worker's measurements of one variant."""
+    """One worker's timings and peak memory for one benchmarked training method."""
 
     held_bytes: int = 0  # peak memory in a step
     samples: list[BlockSample] = field(default_factory=list)
@@ -144,23 +146,26 @@ class VariantResult:
 
 
 class BenchmarkRunner:
-    """Builds the variants that can run here, and times their blocks."""
+    """Times each training method (variant) that can run here, in alternating blocks of steps."""
 
-    def __init__(self, settings: Benchmark, world: World) -> None:
+    def __init__(self, settings: BenchmarkSettings, world: WorkerContext) -> None:
         self.settings = settings
         self.world = world
         self.left_out: dict[str, str] = {}
-        self._sent = make_byte_counter(
+        self._sent = make_sent_bytes_counter(
             world.shaped, world.worker % world.workers_per_host, dist.get_backend()
         )
         self._trainees: dict[str, TrainingRun] = {}
         hosts = world.workers // world.workers_per_host
         named = parse_variants(settings.names, hosts, world.workers_per_host)
-        self._variants = [variant for variant in named if self._can_train(variant)]
+        self._variants = [variant for variant in named if self._can_train_variant(variant)]
         self.results = {variant.name: VariantResult() for variant in self._variants}
 
-    def _can_train(self, variant: Variant) -> bool:
-        """Try a variant on a tiny model, which also imports its modules before memory is measured."""
+    def _can_train_variant(self, variant: Variant) -> bool:
+        """Return whether a training method works here, by running it on a tiny model. Collective.
+
+        This also imports its modules before memory is measured.
+        """
         problem: LaunchError | None = None
         try:
             tiny = replace(self.settings, step_seconds=1e-6, parameter_bytes=5e4, shapes="uniform")
@@ -171,7 +176,7 @@ class BenchmarkRunner:
         except LaunchError as error:
             problem = error
         except Exception as error:
-            if not variant.skips_on_error:
+            if not variant.is_skipped_on_error:
                 raise
             problem = LaunchError(
                 f"{variant.name} cannot train here ({type(error).__name__}: {error})",
@@ -184,7 +189,7 @@ class BenchmarkRunner:
         return problem is None
 
     def tune_ddp_bucket(self) -> None:
-        """Find the fastest bucket size for ``ddp_tuned``, if it is among the variants. Collective."""
+        """Find DDP's fastest bucket size, if the method ``ddp_tuned`` is being benchmarked. Collective."""
         for k, variant in enumerate(self._variants):
             if variant.name != "ddp_tuned":
                 continue
@@ -200,51 +205,55 @@ class BenchmarkRunner:
             self.results[variant.name].notes.update(bucket=best, tried_seconds=seconds)
 
     def measure_memory(self) -> None:
-        """Build each variant, run its first steps, and record its peak memory. Collective."""
-        keep = self._all_models_fit()
+        """Record the peak memory of each benchmarked training method in its first steps. Collective."""
+        keep = self._all_models_fit_in_memory()
         for variant in self._variants:
             with release_freed_memory():
-                self.results[variant.name].held_bytes = self._measure_peak(variant, keep)
+                self.results[variant.name].held_bytes = self._measure_peak_memory(variant, keep)
             self.world.barrier()
 
-    def run_block(self, number: int) -> None:
-        """Time one block of each variant, rotating their order from block to block. Collective."""
+    def time_all_variants_once(self, number: int) -> None:
+        """Time a block of steps per training method, in an order rotated by ``number``. Collective."""
         turn = number % len(self._variants)
         for variant in self._variants[turn:] + self._variants[:turn]:
-            self.results[variant.name].samples.append(self._run_variant(variant, number))
+            self.results[variant.name].samples.append(self._time_variant_block(variant, number))
             gc.collect()
 
     def profile(self, folder: Path) -> None:
-        """Profile one more block of each variant, and write worker 0's traces to ``folder``. Collective."""
+        """Profile a few more steps of each training method, and write worker 0's traces to ``folder``.
+        Collective.
+        """
         for variant in self._variants:
             name = re.sub(r"[^\w+.-]", "_", variant.name)
-            with _profile_to(folder / f"{name}.json") if self.world.worker == 0 else nullcontext():
-                self._run_variant(variant, self.settings.blocks)
+            with _profile_to_file(folder / f"{name}.json") if self.world.worker == 0 else nullcontext():
+                self._time_variant_block(variant, self.settings.blocks)
             gc.collect()
 
     def close(self) -> None:
-        """Close the models that were kept. Collective."""
+        """Close the training runs that were kept in memory between timings. Collective."""
         while self._trainees:
             self._trainees.popitem()[1].close()
 
-    def _measure_peak(self, variant: Variant, keep: bool) -> int:
-        """Return a variant's peak memory in one step after its warm-up."""
-        peak = PeakMemory(self.world.device)
+    def _measure_peak_memory(self, variant: Variant, keep: bool) -> int:
+        """Return a training method's peak memory in bytes, in one step after its warm-up."""
+        peak = PeakMemoryTracker(self.world.device)
         trainee = TrainingRun(variant, self.settings, self.world)
         for number in range(_FIRST_STEPS + 1):
             if number == _FIRST_STEPS:
                 peak.reset()
             trainee.step(number)
         trainee.loop.finish_transfers()
-        used = peak.get_increase()
+        used = peak.get_peak_increase_bytes()
         if keep:
             self._trainees[variant.name] = trainee
         else:
             trainee.close()
         return used
 
-    def _run_variant(self, variant: Variant, number: int) -> BlockSample:
-        """Time a block on the kept model, or on a new one if memory holds only one model at a time."""
+    def _time_variant_block(self, variant: Variant, number: int) -> BlockSample:
+        """Time one block of steps with a training method, building its model first unless it was kept in
+        memory.
+        """
         if variant.name in self._trainees:
             return self._time_block(self._trainees[variant.name], number, fresh=False)
         trainee = TrainingRun(variant, self.settings, self.world)
@@ -252,27 +261,32 @@ class BenchmarkRunner:
         trainee.close()
         return sample
 
-    def _time_block(self, trainee: TrainingRun, number: int, fresh: bool) -> BlockSample:
-        """Time one block. Bytes are counted over all its steps, with nothing in flight at either end."""
+    def _time_block(self, run: TrainingRun, number: int, fresh: bool) -> BlockSample:
+        """Time a block of training steps, and return the mean step time, bytes sent and waiting time.
+
+        Bytes are counted over the warm-up steps too, with no transfer in flight at the start or the end.
+        """
         settings = self.settings
         first = number * (settings.warmup + settings.steps)
         if fresh:
             for k in range(_FIRST_STEPS):
-                trainee.step(first + k)
-        sent = self._count_sent_bytes(trainee)
+                run.step(first + k)
+        sent = self._count_sent_bytes(run)
         self.world.barrier()
-        seconds, waited = trainee.time_steps(first, settings.warmup, settings.steps)
-        after = self._count_sent_bytes(trainee)
-        return BlockSample(seconds, increase_per_step(sent, after, settings.warmup + settings.steps), waited)
+        seconds, waited = run.time_steps(first, settings.warmup, settings.steps)
+        after = self._count_sent_bytes(run)
+        return BlockSample(
+            seconds, counter_increase_per_step(sent, after, settings.warmup + settings.steps), waited
+        )
 
-    def _count_sent_bytes(self, trainee: TrainingRun) -> float | None:
+    def _count_sent_bytes(self, run: TrainingRun) -> float | None:
         """Wait until all workers' transfers finish, and return the bytes this worker has sent. Collective."""
-        trainee.loop.finish_transfers()
+        run.loop.finish_transfers()
         self.world.barrier()
-        return self._sent(trainee.loop.handle)
+        return self._sent(run.loop.handle)
 
-    def _all_models_fit(self) -> bool:
-        """Return whether the models of all variants fit into half of the free memory. Collective."""
+    def _all_models_fit_in_memory(self) -> bool:
+        """Return whether one model per benchmarked method fits into half of the free memory. Collective."""
         needed = len(self._variants) * MEMORY_FACTOR * count_parameter_bytes(self.settings)
         if self.world.device.type == "cuda":
             free = torch.cuda.mem_get_info(self.world.device)[0]
@@ -281,9 +295,9 @@ class BenchmarkRunner:
         return all(self.world.gather(2 * needed < free))
 
 
-def run_benchmark(settings: Benchmark) -> dict[str, Any]:
+def run_benchmark(settings: BenchmarkSettings) -> dict[str, Any]:
     """Join the process group, run the benchmark, and return the results of all workers. Collective."""
-    world = init_world(settings)
+    world = init_worker_context(settings)
     if settings.memory:
         settings = replace(settings, step_seconds=1e-6, parameter_bytes=settings.memory_mb * 2**20)
     bench = BenchmarkRunner(settings, world)
@@ -292,7 +306,7 @@ def run_benchmark(settings: Benchmark) -> dict[str, Any]:
     bench.measure_memory()
     if not settings.memory:
         for number in tqdm(range(settings.blocks), desc="blocks", disable=world.worker != 0 or None):
-            bench.run_block(number)
+            bench.time_all_variants_once(number)
         if settings.profile is not None:
             bench.profile(Path(settings.profile))
     results = world.gather({name: (r.held_bytes, r.samples, r.notes) for name, r in bench.results.items()})
@@ -311,8 +325,8 @@ def run_benchmark(settings: Benchmark) -> dict[str, Any]:
 
 
 @contextmanager
-def _profile_to(path: Path) -> Iterator[None]:
-    """Profile the block with torch's profiler, and write a Chrome trace to ``path``."""
+def _profile_to_file(path: Path) -> Iterator[None]:
+    """Profile the code in a ``with`` block with torch's profiler, and write a Chrome trace to ``path``."""
     activities = [torch.profiler.ProfilerActivity.CPU]
     if torch.cuda.is_available():
         activities.append(torch.profiler.ProfilerActivity.CUDA)

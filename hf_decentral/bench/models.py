@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from torch.autograd.profiler import record_function
 
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
-from hf_decentral.bench.settings import MODELS, Settings
-from hf_decentral.bench.variants import Loop, Setup, Variant
+from hf_decentral.bench.settings import MODELS, WorkloadSettings
+from hf_decentral.bench.variants import PreparedTraining, Variant, VariantInputs
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import messages
 from hf_decentral.transport.stopwatch import read_clock
@@ -35,8 +35,8 @@ _BACKWARD_RATIO = 2  # times as long as forward, as in real models
 Inputs = dict[str, Tensor]
 
 
-class _Sleep(torch.autograd.Function):
-    """A layer of an emulated accelerator: it sleeps, so that the processor stays free for the network."""
+class _SleepFunction(torch.autograd.Function):
+    """An autograd function that sleeps instead of computing, so that the CPU stays free as with a GPU."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, gradient: Tensor, seconds: float) -> Tensor:
@@ -52,25 +52,27 @@ class _Sleep(torch.autograd.Function):
         return grads[0], ctx.gradient, None, None
 
 
-class _Layer(nn.Module):
-    """One emulated layer; a separate module because FSDP2 shards by module."""
+class _EmulatedLayer(nn.Module):
+    """A layer that sleeps instead of computing; a separate module because FSDP2 shards by module."""
 
     def __init__(self, rows: int) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.zeros(rows, _COLUMNS))
 
     def forward(self, x: Tensor, gradient: Tensor, seconds: float) -> Tensor:
-        slept: Tensor = _Sleep.apply(x, self.weight, gradient, seconds)  # type: ignore[no-untyped-call]
+        slept: Tensor = _SleepFunction.apply(x, self.weight, gradient, seconds)  # type: ignore[no-untyped-call]
         return slept
 
 
 class EmulatedModel(nn.Module):
-    """A 16-layer model that sleeps instead of computing, for a third of the step in forward."""
+    """A 16-layer model that sleeps instead of computing: a third of the step in forward, the rest in
+    backward.
+    """
 
     def __init__(self, seconds: float, parameters: int) -> None:
         super().__init__()
         rows = max(1, parameters // LAYERS // _COLUMNS)
-        self.layers = nn.ModuleList(_Layer(rows) for _ in range(LAYERS))
+        self.layers = nn.ModuleList(_EmulatedLayer(rows) for _ in range(LAYERS))
         # Not a buffer: DistributedDataParallel would broadcast it in every step.
         self._gradient = torch.full((rows, _COLUMNS), 1e-3)
         self.slowdown = 1.0  # how many times longer the next step takes
@@ -85,8 +87,10 @@ class EmulatedModel(nn.Module):
         return SimpleNamespace(loss=x.sum())
 
 
-class _ShapedLayer(nn.Module):
-    """An emulated layer with parameters of given shapes, whose gradients are all ready after one sleep."""
+class _EmulatedLayerWithShapes(nn.Module):
+    """A layer with parameters of given shapes that sleeps instead of computing; its gradients are ready
+    together.
+    """
 
     def __init__(self, *shapes: tuple[int, ...]) -> None:
         super().__init__()
@@ -94,7 +98,7 @@ class _ShapedLayer(nn.Module):
 
     def forward(self, x: Tensor, draw: Callable[[Tensor], Tensor], seconds: float) -> Tensor:
         for k, weight in enumerate(self.weights, 1):
-            x = _Sleep.apply(x, weight, draw(weight), seconds if k == len(self.weights) else 0.0)  # type: ignore[no-untyped-call]
+            x = _SleepFunction.apply(x, weight, draw(weight), seconds if k == len(self.weights) else 0.0)  # type: ignore[no-untyped-call]
         return x
 
 
@@ -109,9 +113,13 @@ class EmulatedGPT2(nn.Module):
         norm = [(width,), (width,)]
         attention = [(width, 3 * width), (3 * width,), (width, width), (width,)]
         mlp = [(width, 4 * width), (4 * width,), (4 * width, width), (width,)]
-        blocks = [_ShapedLayer(*norm, *attention, *norm, *mlp) for _ in range(layers)]
+        blocks = [_EmulatedLayerWithShapes(*norm, *attention, *norm, *mlp) for _ in range(layers)]
         self.layers = nn.ModuleList(
-            [_ShapedLayer((vocabulary, width), (positions, width)), *blocks, _ShapedLayer(*norm)]
+            [
+                _EmulatedLayerWithShapes((vocabulary, width), (positions, width)),
+                *blocks,
+                _EmulatedLayerWithShapes(*norm),
+            ]
         )
         work = [0, *[12 * width] * layers, vocabulary]
         self._seconds = [seconds / (1 + _BACKWARD_RATIO) * share / sum(work) for share in work]
@@ -131,7 +139,7 @@ class EmulatedGPT2(nn.Module):
         return self._noise.narrow(0, self._random.randrange(_WINDOWS), weight.numel()).view(weight.shape)
 
 
-def _build_emulated_gpt2(settings: Settings) -> EmulatedGPT2:
+def _build_emulated_gpt2(settings: WorkloadSettings) -> EmulatedGPT2:
     layers, width, _, vocabulary, positions = MODELS[settings.model]
     positions = max(positions, settings.block_size)
     if settings.shapes == "scaled":
@@ -144,7 +152,7 @@ def _build_emulated_gpt2(settings: Settings) -> EmulatedGPT2:
     return EmulatedGPT2(settings.step_seconds, layers, width, vocabulary, positions)
 
 
-def build_model(settings: Settings) -> nn.Module:
+def build_model(settings: WorkloadSettings) -> nn.Module:
     """Build the model that the settings describe, identical on every worker, on the default device."""
     if settings.step_seconds and settings.shapes != "uniform":
         return _build_emulated_gpt2(settings)
@@ -164,7 +172,7 @@ def build_model(settings: Settings) -> nn.Module:
     return GPT2LMHeadModel(config)
 
 
-def make_batch(settings: Settings, worker: int, device: torch.device) -> Inputs:
+def make_batch(settings: WorkloadSettings, worker: int, device: torch.device) -> Inputs:
     """Return a batch of random data, different for each worker."""
     generator = torch.Generator().manual_seed(settings.seed + 1 + worker)
     if settings.step_seconds:
@@ -177,15 +185,18 @@ def make_batch(settings: Settings, worker: int, device: torch.device) -> Inputs:
     return {"input_ids": ids, "labels": ids}
 
 
-def count_parameter_bytes(settings: Settings) -> int:
+def count_parameter_bytes(settings: WorkloadSettings) -> int:
     """Return the bytes of the model's parameters, without allocating them."""
     with torch.device("meta"):
         model = build_model(settings)
     return sum(p.numel() * p.element_size() for p in model.parameters())
 
 
-def get_slowdown(settings: Settings, worker: int, step: int) -> float:
-    """Return the factor on a worker's compute time in a step. It is the same in every variant and run."""
+def get_slowdown_factor(settings: WorkloadSettings, worker: int, step: int) -> float:
+    """Return how many times longer a worker computes in a step, to emulate stragglers.
+
+    It is the same for every training method and in every run.
+    """
     slow = settings.slow
     if slow and worker not in slow:
         return 1.0
@@ -195,7 +206,7 @@ def get_slowdown(settings: Settings, worker: int, step: int) -> float:
 
 
 @dataclass(frozen=True)
-class World:
+class WorkerContext:
     """A worker's rank, device and place in the process group."""
 
     worker: int
@@ -218,8 +229,10 @@ class World:
             dist.barrier()
 
 
-def init_world(settings: Settings) -> World:
-    """Initialize the process group from torchrun's variables, and return this worker's place. Collective."""
+def init_worker_context(settings: WorkloadSettings) -> WorkerContext:
+    """Initialize the process group from torchrun's variables, and return this worker's rank and device.
+    Collective.
+    """
     worker, workers = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     local = int(os.environ.get("LOCAL_WORLD_SIZE", workers))
     started = RESULT_FILE_VARIABLE in os.environ
@@ -249,13 +262,13 @@ def init_world(settings: Settings) -> World:
         dist.init_process_group("nccl", device_id=device)
     else:
         dist.init_process_group("gloo")
-    return World(worker, workers, local, device, started and settings.link != "none", machine)
+    return WorkerContext(worker, workers, local, device, started and settings.link != "none", machine)
 
 
 class TrainingRun:
-    """A new model and optimizer that train with one variant."""
+    """A new model and optimizer that train on random data with one of the benchmarked methods."""
 
-    def __init__(self, variant: Variant, settings: Settings, world: World) -> None:
+    def __init__(self, variant: Variant, settings: WorkloadSettings, world: WorkerContext) -> None:
         def make_optimizer(params: Any) -> torch.optim.Optimizer:
             if settings.memory:
                 return torch.optim.SGD(params, lr=0.0, foreach=True)
@@ -264,8 +277,8 @@ class TrainingRun:
         self._settings, self._world = settings, world
         self._model = build_model(settings).to(world.device)
         self._inputs = make_batch(settings, world.worker, world.device)
-        self.loop: Loop = variant.entry.make(
-            Setup(
+        self.loop: PreparedTraining = variant.entry.make(
+            VariantInputs(
                 self._model,
                 make_optimizer,
                 variant.argument,
@@ -276,9 +289,9 @@ class TrainingRun:
         )
 
     def step(self, number: int) -> None:
-        """Take one training step; ``number`` determines which workers are slow in it."""
+        """Take one training step; the step ``number`` selects which workers are emulated as slow."""
         if isinstance(self._model, EmulatedModel | EmulatedGPT2):
-            self._model.slowdown = get_slowdown(self._settings, self._world.worker, number)
+            self._model.slowdown = get_slowdown_factor(self._settings, self._world.worker, number)
         with record_function("hf_decentral: compute"):
             self.loop.module(**self._inputs).loss.backward()
         if self.loop.optimizer is not None:
@@ -298,10 +311,10 @@ class TrainingRun:
         for number in range(first + warmup, first + warmup + count):
             self.step(number)
         seconds = read_clock(self._world.device) - began
-        return seconds / count, increase_per_step(waited, self._waited_seconds, count)
+        return seconds / count, counter_increase_per_step(waited, self._waited_seconds, count)
 
     def close(self) -> None:
-        """Finish pending transfers, then free the variant's threads and process groups. Collective."""
+        """Finish pending transfers, then free this run's threads and process groups. Collective."""
         self.loop.finish_transfers()
         self._world.barrier()
         self.loop.close()
@@ -311,6 +324,6 @@ class TrainingRun:
         return None if self.loop.handle is None else self.loop.handle.waited_seconds
 
 
-def increase_per_step(before: float | None, after: float | None, steps: int) -> float | None:
+def counter_increase_per_step(before: float | None, after: float | None, steps: int) -> float | None:
     """Return a counter's increase per step, or None. It is clamped at 0: closed sockets lower the count."""
     return None if before is None or after is None else max(0.0, after - before) / steps

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from hf_decentral.bench.delay import delay_line
+from hf_decentral.bench.delay import open_delayed_link
 from hf_decentral.errors import LaunchError
 from hf_decentral.timing.units import bits_per_second
 
@@ -34,7 +34,7 @@ _NETEM_QUEUE_FRAMES = "1000000"  # a queue of delayed frames must not drop any
 
 
 class Namespaces:
-    """Emulated hosts that exist inside a ``with`` block, and are removed however it ends.
+    """Hosts emulated by network namespaces with rate-limited links, for the duration of a ``with`` block.
 
     Args:
         rates: the rate of each host's link, such as ``"200mbit"``.
@@ -62,7 +62,9 @@ class Namespaces:
         return {"MASTER_ADDR": self.address(0), "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": DEVICE}
 
     def nccl_variables(self, host: int) -> dict[str, str]:
-        """Return variables that keep NCCL on the shaped links, off shared memory, NVLink and InfiniBand."""
+        """Return environment variables that force NCCL onto the rate-limited links, off shared memory, NVLink
+        and InfiniBand.
+        """
         return {
             "NCCL_HOSTID": f"{self._name}n{host}",
             "NCCL_NET": "Socket",
@@ -73,9 +75,9 @@ class Namespaces:
 
     def __enter__(self) -> Namespaces:
         try:
-            self._prepare()
-            self._at_bridge("ip", "link", "add", f"{self._name}b", "type", "bridge")
-            self._at_bridge("ip", "link", "set", f"{self._name}b", "up")
+            self._prepare_machine()
+            self._run_in_bridge_namespace("ip", "link", "add", f"{self._name}b", "type", "bridge")
+            self._run_in_bridge_namespace("ip", "link", "set", f"{self._name}b", "up")
             for host in range(self.hosts):
                 self._add_host(host)
         except BaseException:
@@ -102,21 +104,27 @@ class Namespaces:
         """Remove all namespaces and devices. A second Ctrl-C cannot interrupt this."""
         with _defer_signals():
             self._delay_lines.close()
-            _remove_by_name(
-                [name for name in _list_existing() if name.startswith((f"{self._name}b", f"{self._name}n"))]
+            _remove_namespaces_and_devices(
+                [
+                    name
+                    for name in _list_namespaces_and_devices()
+                    if name.startswith((f"{self._name}b", f"{self._name}n"))
+                ]
             )
-            _remove_by_name([name for name in _list_existing() if name.startswith(f"{self._name}p")])
+            _remove_namespaces_and_devices(
+                [name for name in _list_namespaces_and_devices() if name.startswith(f"{self._name}p")]
+            )
 
-    def _prepare(self) -> None:
-        check_requirements()
-        remove_stale()
+    def _prepare_machine(self) -> None:
+        check_namespace_requirements()
+        remove_stale_namespaces()
 
-    def _at_bridge(self, *words: str) -> None:
+    def _run_in_bridge_namespace(self, *words: str) -> None:
         """Run a command in the network namespace of the bridge."""
         _run_command(*words)
 
     def _create_namespace(self, host: int) -> str:
-        """Create a host's namespace; return what ``ip`` calls it."""
+        """Create a host's network namespace, and return the name by which ``ip`` knows it."""
         _run_command("ip", "netns", "add", f"{self._name}n{host}")
         return f"{self._name}n{host}"
 
@@ -129,23 +137,27 @@ class Namespaces:
                     "This kernel has no netem, so this process delays the frames. Above a few hundred "
                     "Mbit/s, or on busy cores, links may not reach their rate."
                 )
-            self._delay_lines.enter_context(delay_line(port, space, self.latency))
+            self._delay_lines.enter_context(open_delayed_link(port, space, self.latency))
             _run_command("ip", "link", "set", port, "txqueuelen", "10000")
             _run_command("ip", "link", "set", space, "netns", space, "name", DEVICE, "txqueuelen", "10000")
         else:
-            self._at_bridge("ip", "link", "add", port, "type", "veth", "peer", "name", DEVICE, "netns", space)
-        self._at_bridge("ip", "link", "set", port, "master", f"{self._name}b", "up")
+            self._run_in_bridge_namespace(
+                "ip", "link", "add", port, "type", "veth", "peer", "name", DEVICE, "netns", space
+            )
+        self._run_in_bridge_namespace("ip", "link", "set", port, "master", f"{self._name}b", "up")
         for words in (
             ("ip", "addr", "add", f"{self.address(host)}/24", "dev", DEVICE),
             ("ip", "link", "set", DEVICE, "up"),
             ("ip", "link", "set", "lo", "up"),
-            _make_shaper_command(DEVICE, rate),
+            _make_rate_limit_command(DEVICE, rate),
         ):
             _run_command(*self.wrap_command(host, words))
         if netem:
             delay = ("netem", "delay", f"{self.latency * 1e6:.0f}us", "limit", _NETEM_QUEUE_FRAMES)
             _run_command("tc", "qdisc", "replace", "dev", port, "root", "handle", "1:", *delay)
-        self._at_bridge(*_make_shaper_command(port, rate, ("parent", "1:1") if netem else ("root",)))
+        self._run_in_bridge_namespace(
+            *_make_rate_limit_command(port, rate, ("parent", "1:1") if netem else ("root",))
+        )
 
 
 class UserNamespaces(Namespaces):
@@ -165,12 +177,14 @@ class UserNamespaces(Namespaces):
         return [*self._nsenter_command(self._holders[host + 1]), *command]
 
     def remove(self) -> None:
-        """End the holders; the kernel then removes their namespaces and devices."""
+        """Kill the idle processes that keep the namespaces alive; the kernel then removes them and their
+        devices.
+        """
         while self._holders:
             with self._holders.pop() as holder:
                 holder.kill()
 
-    def _prepare(self) -> None:
+    def _prepare_machine(self) -> None:
         for tool, path in (("ip", self._path), ("tc", self._path), ("unshare", None), ("nsenter", None)):
             if shutil.which(tool, path=path) is None:
                 raise LaunchError(
@@ -178,20 +192,20 @@ class UserNamespaces(Namespaces):
                     "hosts and their links are made with ip, tc, unshare and nsenter",
                     "install it, or run with --link none on loopback",
                 )
-        self._start_holder("unshare", "--user", "--map-root-user", "--net")
+        self._start_namespace_holder("unshare", "--user", "--map-root-user", "--net")
 
-    def _at_bridge(self, *words: str) -> None:
+    def _run_in_bridge_namespace(self, *words: str) -> None:
         _run_command(*self._nsenter_command(self._holders[0]), *words)
 
     def _create_namespace(self, host: int) -> str:
-        return str(self._start_holder(*self._nsenter_command(self._holders[0]), "unshare", "--net"))
+        return str(self._start_namespace_holder(*self._nsenter_command(self._holders[0]), "unshare", "--net"))
 
     def _nsenter_command(self, holder: subprocess.Popen[str]) -> list[str]:
         enter = ["nsenter", f"--target={holder.pid}", "--user", "--net", "--preserve-credentials"]
         return [*enter, "env", f"PATH={self._path}"]
 
-    def _start_holder(self, *unshare: str) -> int:
-        """Start a process in new namespaces; return its id once they exist."""
+    def _start_namespace_holder(self, *unshare: str) -> int:
+        """Start an idle process that keeps new namespaces alive; return its pid once they exist."""
         holder = subprocess.Popen(
             [*unshare, "sh", "-c", "echo ready; exec cat"],
             stdin=subprocess.PIPE,
@@ -210,7 +224,7 @@ class UserNamespaces(Namespaces):
         return holder.pid
 
 
-def check_requirements() -> None:
+def check_namespace_requirements() -> None:
     """Check that this process can create network namespaces.
 
     Raises:
@@ -232,7 +246,8 @@ def check_requirements() -> None:
 
 
 def read_host_sent_bytes() -> int:
-    """Return the bytes that this process's host has sent, as its shaper counts them: with all frame headers.
+    """Return the bytes that this process's emulated host has sent, with all frame headers, as ``tc`` counts
+    them.
 
     The device's ``tx_bytes`` would count only one header where the kernel batches several frames.
     """
@@ -243,20 +258,20 @@ def _parse_sent_bytes(statistics: str) -> int:
     return sum(int(queue["bytes"]) for queue in json.loads(statistics))
 
 
-def remove_stale() -> list[str]:
+def remove_stale_namespaces() -> list[str]:
     """Remove the namespaces and devices that killed benchmarks left behind, and return their names."""
-    names = find_stale()
-    _remove_by_name(names)
+    names = find_stale_namespaces()
+    _remove_namespaces_and_devices(names)
     return names
 
 
-def find_stale() -> list[str]:
+def find_stale_namespaces() -> list[str]:
     """Return the namespaces and devices of benchmarks whose process no longer exists."""
-    owners = {name: _NAME_PATTERN.fullmatch(name) for name in _list_existing()}
+    owners = {name: _NAME_PATTERN.fullmatch(name) for name in _list_namespaces_and_devices()}
     return [name for name, owner in owners.items() if owner and not Path("/proc", owner[1]).exists()]
 
 
-def _list_existing() -> list[str]:
+def _list_namespaces_and_devices() -> list[str]:
     """Return the names of all benchmarks' namespaces and devices, namespaces first."""
     folders = [folder for folder in (_NAMESPACES, _DEVICES) if folder.is_dir()]
     return [
@@ -264,7 +279,7 @@ def _list_existing() -> list[str]:
     ]
 
 
-def _remove_by_name(names: Sequence[str]) -> None:
+def _remove_namespaces_and_devices(names: Sequence[str]) -> None:
     """Remove namespaces and devices. Missing ones are ignored, since a port vanishes with its namespace."""
     for name in names:
         kind = "netns" if (_NAMESPACES / name).exists() else "link"
@@ -280,8 +295,11 @@ def _has_netem(device: str) -> bool:
     return True
 
 
-def _make_shaper_command(device: str, rate: str, parent: Sequence[str] = ("root",)) -> tuple[str, ...]:
-    """Return the ``tc`` command for a token bucket. Its burst of 0.5 ms lets fast links reach their rate."""
+def _make_rate_limit_command(device: str, rate: str, parent: Sequence[str] = ("root",)) -> tuple[str, ...]:
+    """Return the ``tc`` command that limits a network device to ``rate`` with a token bucket.
+
+    The burst of 0.5 ms lets fast links reach their rate.
+    """
     bits = bits_per_second(rate) or 0.0
     burst = max(64 * 1024, int(bits / 8 / 2000))
     words = ("tc", "qdisc", "replace", "dev", device, *parent, "tbf", "rate", f"{bits:.0f}bit")

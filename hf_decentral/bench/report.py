@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from rich.table import Table
 
 from hf_decentral import files, pictures
-from hf_decentral.bench.settings import Benchmark
+from hf_decentral.bench.settings import BenchmarkSettings
 from hf_decentral.timing.units import bits_per_second
 
 WIRE_OVER_PAYLOAD = 1514 / 1448
@@ -22,7 +22,7 @@ WIRE_OVER_PAYLOAD = 1514 / 1448
 Case = dict[str, Any]
 
 
-def report_result(settings: Benchmark, raw: Mapping[str, Any]) -> None:
+def report_result(settings: BenchmarkSettings, raw: Mapping[str, Any]) -> None:
     """Print the result, and write the JSON file and the plot if requested."""
     hosts = -(-raw["workers"] // raw["workers_per_host"])
     emulated = f"{1e3 * settings.step_seconds:g} ms emulated"
@@ -47,17 +47,20 @@ def report_result(settings: Benchmark, raw: Mapping[str, Any]) -> None:
 
 
 def summarize_variants(raw: Mapping[str, Any], rates: Sequence[str]) -> list[Case]:
-    """Return one dict per variant, with the keys of docs/benchmark.md; None marks an unavailable figure.
+    """Return each benchmarked method's step time, traffic and memory, as a dict with the keys of
+    docs/benchmark.md.
+
+    An unavailable figure is None.
 
     Args:
         raw: the result of :func:`hf_decentral.bench.measure.run_benchmark` on worker 0.
         rates: each host's link rate, for the lower bound on the step time; ``"none"`` if unlimited.
     """
-    blocks = {name: _BlockStats(raw, name, rates) for name in raw["results"][0]}
+    blocks = {name: _VariantBlockStats(raw, name, rates) for name in raw["results"][0]}
     return [
         {
             "variant": name,
-            **_summarize_blocks(blocks[name], blocks["none"], blocks.get("ddp")),
+            **_summarize_variant_timings(blocks[name], blocks["none"], blocks.get("ddp")),
             "extra_memory_bytes": _extra_memory_bytes(raw, name),
             **raw["results"][0][name][2],
         }
@@ -65,21 +68,25 @@ def summarize_variants(raw: Mapping[str, Any], rates: Sequence[str]) -> list[Cas
     ]
 
 
-def _summarize_blocks(own: _BlockStats, baseline: _BlockStats, ddp: _BlockStats | None) -> Case:
-    """Return a variant's figures, with its ratios to the baseline ``none`` and to DDP."""
-    low, middle, high = np.quantile(own.seconds, (0.25, 0.5, 0.75))
-    above_baseline = np.maximum(own.seconds - baseline.seconds, 0)
-    waited = _median(above_baseline if own.waited is None else own.waited)
+def _summarize_variant_timings(
+    stats: _VariantBlockStats, baseline: _VariantBlockStats, ddp: _VariantBlockStats | None
+) -> Case:
+    """Return one method's step time and traffic, with its ratios to DDP and to training without
+    communication.
+    """
+    low, middle, high = np.quantile(stats.seconds, (0.25, 0.5, 0.75))
+    above_baseline = np.maximum(stats.seconds - baseline.seconds, 0)
+    waited = _median(above_baseline if stats.waited is None else stats.waited)
     return {
         "step_seconds": float(middle),
         "low": float(low),
         "high": float(high),
-        "ratio_to_ddp": None if ddp is None else _median(ddp.seconds / own.seconds),
-        "ratio_to_limit": _median(own.seconds / np.maximum(baseline.seconds, own.wire_seconds)),
-        "ratio_to_compute": _median(own.seconds / baseline.seconds),
-        "sent_bytes": own.sent,
+        "ratio_to_ddp": None if ddp is None else _median(ddp.seconds / stats.seconds),
+        "ratio_to_limit": _median(stats.seconds / np.maximum(baseline.seconds, stats.wire_seconds)),
+        "ratio_to_compute": _median(stats.seconds / baseline.seconds),
+        "sent_bytes": stats.sent,
         "waited_seconds": waited,
-        "hidden_share": max(0.0, 1 - waited / own.wire_seconds) if own.wire_seconds else None,
+        "hidden_share": max(0.0, 1 - waited / stats.wire_seconds) if stats.wire_seconds else None,
     }
 
 
@@ -88,7 +95,10 @@ def _median(values: NDArray[np.float64]) -> float:
 
 
 def summarize_memory(raw: Mapping[str, Any]) -> list[Case]:
-    """Return one dict per variant for ``--memory``; ``memory_above_local`` is relative to the parameters."""
+    """Return each benchmarked method's peak memory above that of training without communication.
+
+    ``memory_above_local`` gives it as a multiple of the parameters' size.
+    """
     return [
         {
             "variant": name,
@@ -100,8 +110,9 @@ def summarize_memory(raw: Mapping[str, Any]) -> list[Case]:
     ]
 
 
-class _BlockStats:
-    """One variant's measurements per block, of the slowest worker and of the host that sends most.
+class _VariantBlockStats:
+    """One method's timings in each block of steps, reduced over workers: the slowest time and the busiest
+    host's bytes.
 
     A figure is None if any worker did not count it.
     """
@@ -124,7 +135,9 @@ class _BlockStats:
 
 
 def _extra_memory_bytes(raw: Mapping[str, Any], name: str) -> int:
-    """Return a variant's peak memory above that of ``none``, the maximum over the workers."""
+    """Return a method's peak memory above that of training without communication, on the worker where it is
+    largest.
+    """
     return max(int(own[name][0]) - int(own["none"][0]) for own in raw["results"])
 
 
@@ -145,7 +158,7 @@ COLUMNS = (
 
 
 def build_table(cases: Sequence[Mapping[str, Any]], title: str) -> Table:
-    """Return a table with a row per variant, omitting empty columns."""
+    """Return a table with a row for each benchmarked method, omitting empty columns."""
     columns = [column for column in COLUMNS if any(case.get(column[1]) is not None for case in cases)]
     shown = Table(header_style="bold", title=title)
     shown.add_column("variant", no_wrap=True)
@@ -159,7 +172,7 @@ def build_table(cases: Sequence[Mapping[str, Any]], title: str) -> Table:
 
 
 def print_result(result: Mapping[str, Any]) -> None:
-    """Print the table, followed by the skipped variants and their reasons."""
+    """Print the benchmark's table, followed by the skipped methods and the reasons."""
     console = files.make_console()
     console.print(build_table(result["cases"], result["what"]))
     for name, reason in result["left_out"].items():

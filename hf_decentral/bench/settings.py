@@ -30,7 +30,7 @@ SHAPES = ("uniform", "real", "scaled")
 
 
 @dataclass
-class Settings:
+class WorkloadSettings:
     """The model and the hosts to measure on, shared by the benchmark and the calibration."""
 
     hosts: int | None = option(
@@ -177,7 +177,7 @@ _RANGES = {
 
 
 @dataclass
-class Benchmark(Settings):
+class BenchmarkSettings(WorkloadSettings):
     """The flags of ``hf-decentral bench``."""
 
     variants: str = option(
@@ -202,13 +202,15 @@ class Benchmark(Settings):
 
     @property
     def names(self) -> list[str]:
-        """The requested variants without duplicates, starting with the baseline ``none``."""
+        """The training methods to benchmark, without duplicates; the first is ``none``, which does not
+        communicate.
+        """
         asked = ("none" if name == "local" else name for name in split(self.variants))
         return list(dict.fromkeys(["none", *asked]))
 
 
 @dataclass
-class Calibration(Settings):
+class CalibrationSettings(WorkloadSettings):
     """The flags of ``hf-decentral calibrate``."""
 
     seconds: float = option("Approximate seconds to measure, excluding startup and warm-up.", 60.0)

@@ -46,8 +46,8 @@ BUCKETS = (DEFAULT_BUCKET, "1mb", "4mb", "10mb")
 
 
 @dataclass
-class Loop:
-    """A model and optimizer prepared for training with one variant."""
+class PreparedTraining:
+    """A model and optimizer, wrapped for one benchmarked training method and ready to step."""
 
     module: nn.Module  # the model, or its wrapper, to call for the forward pass
     optimizer: Any  # steps after the backward pass; None: the variant steps in the backward pass
@@ -57,8 +57,8 @@ class Loop:
 
 
 @dataclass(frozen=True)
-class Setup:
-    """The model, optimizer factory and layout from which a variant is built."""
+class VariantInputs:
+    """The model, optimizer factory and worker counts from which a benchmarked training method is built."""
 
     model: nn.Module
     optimizer: Callable[[Any], torch.optim.Optimizer]
@@ -79,21 +79,21 @@ class Setup:
         return DistributedDataParallel(self.model, bucket_cap_mb=size)
 
 
-def _build_ddp(setup: Setup) -> Loop:
-    return Loop(setup.wrap_in_ddp(setup.argument), setup.build_optimizer())
+def _build_ddp(setup: VariantInputs) -> PreparedTraining:
+    return PreparedTraining(setup.wrap_in_ddp(setup.argument), setup.build_optimizer())
 
 
-def _build_half_precision_ddp(name: str, setup: Setup) -> Loop:
+def _build_half_precision_ddp(name: str, setup: VariantInputs) -> PreparedTraining:
     """Build DDP with one of torch's hooks that send gradients in half precision."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
     hook, wrapped = getattr(default_hooks, name), setup.wrap_in_ddp(setup.argument or "1mb")
     # The lambda hides the hook's name: DDP refuses the bf16 hook without NCCL, though gloo supports it.
     wrapped.register_comm_hook(None, lambda state, bucket: hook(state, bucket))
-    return Loop(wrapped, setup.build_optimizer())
+    return PreparedTraining(wrapped, setup.build_optimizer())
 
 
-def _build_quantized_ddp(fmt: str, setup: Setup) -> Loop:
+def _build_quantized_ddp(fmt: str, setup: VariantInputs) -> PreparedTraining:
     """Build DDP with the quantized All-Reduce; on a single host, plain DDP."""
     from torch.nn.parallel import DistributedDataParallel
 
@@ -102,14 +102,14 @@ def _build_quantized_ddp(fmt: str, setup: Setup) -> Loop:
     wrapped = DistributedDataParallel(setup.model, bucket_cap_mb=suggest_bucket_mb(setup.model))
     hosts = [worker // setup.workers_per_host for worker in range(setup.workers)]
     if len(set(hosts)) == 1:
-        return Loop(wrapped, setup.build_optimizer())
+        return PreparedTraining(wrapped, setup.build_optimizer())
     handler = QuantizedAllReduce(fmt, hosts)
     handler.attach(wrapped)
-    return Loop(wrapped, setup.build_optimizer(), handle=handler, close=handler.close)
+    return PreparedTraining(wrapped, setup.build_optimizer(), handle=handler, close=handler.close)
 
 
-def _build_powersgd(setup: Setup) -> Loop:
-    """Build DDP with PowerSGD (Vogels et al. 2019, arXiv 1905.13727); the argument is the rank (1)."""
+def _build_powersgd(setup: VariantInputs) -> PreparedTraining:
+    """Build DDP with PowerSGD (Vogels et al. 2019, arXiv 1905.13727), of rank ``setup.argument`` or 1."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
     # On gloo the hook starts collectives from callbacks, so several buckets race and abort the process.
@@ -117,18 +117,18 @@ def _build_powersgd(setup: Setup) -> Loop:
     # Its first steps are an ordinary All-Reduce; 2 is the fewest that it takes.
     state = powerSGD_hook.PowerSGDState(None, int(setup.argument or 1), start_powerSGD_iter=2)
     wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-    return Loop(wrapped, setup.build_optimizer())
+    return PreparedTraining(wrapped, setup.build_optimizer())
 
 
 @cache
-def _get_host_group(workers_per_host: int) -> Any:
+def _get_host_process_group(workers_per_host: int) -> Any:
     """Return the process group of this worker's host. The first call is collective."""
     import torch.distributed as dist
 
     return dist.new_subgroups(workers_per_host)[0]  # type: ignore[no-untyped-call]
 
 
-def _build_post_local_sgd(setup: Setup) -> Loop:
+def _build_post_local_sgd(setup: VariantInputs) -> PreparedTraining:
     """Build torch's post-local SGD (Lin et al. 2020, arXiv 1808.07217), active from the first step.
 
     Gradients are averaged inside a host in every step; parameters over all workers in every 4th step, or as
@@ -138,14 +138,14 @@ def _build_post_local_sgd(setup: Setup) -> Loop:
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
     from torch.distributed.optim import PostLocalSGDOptimizer
 
-    wrapped, group = setup.wrap_in_ddp(), _get_host_group(setup.workers_per_host)
+    wrapped, group = setup.wrap_in_ddp(), _get_host_process_group(setup.workers_per_host)
     state = hook.PostLocalSGDState(None, group, 0)  # type: ignore[no-untyped-call]
     wrapped.register_comm_hook(state, hook.post_localSGD_hook)
     averager = PeriodicModelAverager(int(setup.argument or 4), warmup_steps=0)
-    return Loop(wrapped, PostLocalSGDOptimizer(setup.build_optimizer(), averager))
+    return PreparedTraining(wrapped, PostLocalSGDOptimizer(setup.build_optimizer(), averager))
 
 
-def _build_decent_dp(setup: Setup) -> Loop:
+def _build_decent_dp(setup: VariantInputs) -> PreparedTraining:
     """Build Decent-DP (From Promise to Practice, arXiv 2410.11998), which steps during backward."""
     try:
         from decent_dp.ddp import DecentralizedDataParallel
@@ -163,41 +163,45 @@ def _build_decent_dp(setup: Setup) -> Loop:
         topology=DECENT_TOPOLOGIES[setup.argument],
         _local_world_size=setup.workers_per_host,
     )
-    return Loop(wrapped, None, lambda: [work.wait() for work in wrapped._comm_ops if work is not None])
+    return PreparedTraining(
+        wrapped, None, lambda: [work.wait() for work in wrapped._comm_ops if work is not None]
+    )
 
 
 @cache
-def _get_mesh(device: str, hosts: int, workers_per_host: int) -> DeviceMesh:
+def _get_device_mesh(device: str, hosts: int, workers_per_host: int) -> DeviceMesh:
     """Return the device mesh of hosts by workers. The first call is collective."""
     from torch.distributed.device_mesh import init_device_mesh
 
     return init_device_mesh(device, (hosts, workers_per_host), mesh_dim_names=("replicate", "shard"))
 
 
-def _apply_fsdp(setup: Setup, replicated: bool) -> DeviceMesh:
+def _apply_fsdp(setup: VariantInputs, replicated: bool) -> DeviceMesh:
     """Shard each layer inside its host with FSDP2; if ``replicated``, also average gradients across hosts."""
     from torch import nn
     from torch.distributed.fsdp import fully_shard
 
     device = next(setup.model.parameters()).device.type
-    mesh = _get_mesh(device, setup.workers // setup.workers_per_host, setup.workers_per_host)
+    mesh = _get_device_mesh(device, setup.workers // setup.workers_per_host, setup.workers_per_host)
     lists = [module for module in setup.model.modules() if isinstance(module, nn.ModuleList)]
     for module in [*(layer for layers in lists for layer in layers), setup.model]:
         fully_shard(module, mesh=mesh if replicated else mesh["shard"])
     return mesh
 
 
-def _build_hsdp(setup: Setup) -> Loop:
+def _build_hsdp(setup: VariantInputs) -> PreparedTraining:
     """Build hybrid-sharded FSDP2: shards inside a host, and an All-Reduce of gradients between hosts."""
     _apply_fsdp(setup, replicated=True)
-    return Loop(setup.model, setup.build_optimizer())
+    return PreparedTraining(setup.model, setup.build_optimizer())
 
 
-def _build_gossip(setup: Setup) -> Loop:
-    """Build a gossip variant from its name: topology, averaging method and switches."""
+def _build_gossip_variant(setup: VariantInputs) -> PreparedTraining:
+    """Build decentralized training from a name such as ``"aer+int4"``: topology, averaging method and
+    options.
+    """
     from hf_decentral.engine import decentralize, gossip
 
-    name, method, switches = _split_gossip_name(setup.argument)
+    name, method, switches = _split_gossip_variant_name(setup.argument)
     options: dict[str, Any] = {"bucket_mb": 1e6} if WHOLE in switches else {}
     if EARLY in switches:  # a released switch; decentralize warns that it has no effect
         options["early"] = True
@@ -213,14 +217,14 @@ def _build_gossip(setup: Setup) -> Loop:
         handle.remove()
         handle.transport.release()
 
-    return Loop(setup.model, optimizer, handle.finish, handle, close)
+    return PreparedTraining(setup.model, optimizer, handle.finish, handle, close)
 
 
 @dataclass(frozen=True)
 class VariantSpec:
-    """How to build a variant, and which argument it accepts."""
+    """The function that builds a benchmarked training method, and the argument that its name may carry."""
 
-    make: Callable[[Setup], Loop]
+    make: Callable[[VariantInputs], PreparedTraining]
     argument: str = ""  # regular expression for the text after the colon
     expected: str = "no argument"  # its description, for error messages
 
@@ -228,7 +232,7 @@ class VariantSpec:
 _SIZE = r"\d+(\.\d+)?mb"
 
 TABLE: dict[str, VariantSpec] = {
-    "none": VariantSpec(lambda setup: Loop(setup.model, setup.build_optimizer())),
+    "none": VariantSpec(lambda setup: PreparedTraining(setup.model, setup.build_optimizer())),
     "ddp": VariantSpec(_build_ddp, _SIZE, "the size of a bucket in MiB, such as ddp:4mb"),
     "ddp_tuned": VariantSpec(_build_ddp),
     **{
@@ -255,45 +259,49 @@ TABLE: dict[str, VariantSpec] = {
 
 @dataclass(frozen=True)
 class Variant:
-    """A parsed variant name."""
+    """A training method to benchmark, parsed from a name such as ``"ddp:4mb"``."""
 
     name: str
     entry: VariantSpec
     argument: str = ""  # the text after the colon; for gossip, the whole name
 
     @property
-    def skips_on_error(self) -> bool:
-        """Whether a failure only skips this variant; a failure of gossip stops the benchmark."""
-        return self.entry.make is not _build_gossip
+    def is_skipped_on_error(self) -> bool:
+        """Whether the benchmark skips this method if it fails; a failure of gossip stops the benchmark
+        instead.
+        """
+        return self.entry.make is not _build_gossip_variant
 
 
 def parse_variant(name: str) -> Variant:
-    """Parse a name such as ``"ddp:4mb"`` or ``"aer+int4"``."""
+    """Parse the name of a training method to benchmark, such as ``"ddp:4mb"`` or ``"aer+int4"``."""
     family, colon, argument = name.partition(":")
     if family in TABLE:
         entry = TABLE[family]
         needed = colon or family == "decent_dp"
         if needed and not (entry.argument and re.fullmatch(entry.argument, argument)):
-            raise _bad_argument(name, entry.expected)
+            raise _invalid_variant_argument_error(name, entry.expected)
         return Variant(name, entry, argument)
-    known = _split_gossip_name(name)[0]
+    known = _split_gossip_variant_name(name)[0]
     if known not in topology.names() and "(" not in known:
         raise unknown_name("variant", known, [*TABLE, *topology.names()])
-    return Variant(name, VariantSpec(_build_gossip), name)
+    return Variant(name, VariantSpec(_build_gossip_variant), name)
 
 
 def parse_variants(names: Sequence[str], hosts: int, workers_per_host: int = 1) -> list[Variant]:
-    """Parse all names, and check that each topology supports this number of hosts and workers."""
+    """Parse the names of the methods to benchmark, and check that each topology supports these hosts and
+    workers.
+    """
     variants = [parse_variant(name) for name in names]
     for variant in variants:
-        if not variant.skips_on_error:
-            name, _, switches = _split_gossip_name(variant.name)
+        if not variant.is_skipped_on_error:
+            name, _, switches = _split_gossip_variant_name(variant.name)
             topology.build(name, hosts if SHARDED in switches else hosts * workers_per_host)
     return variants
 
 
-def _split_gossip_name(name: str) -> tuple[str, str, list[str]]:
-    """Split a gossip variant's name into topology, averaging method and switches."""
+def _split_gossip_variant_name(name: str) -> tuple[str, str, list[str]]:
+    """Split a name such as ``"aer+int4+fsdp"`` into topology, averaging method and further options."""
     topology_name, *words = [part.strip() for part in name.split("+")]
     switches = [word for word in words if word in (WHOLE, SHARDED, EARLY)]
     methods = [word for word in words if word not in switches]
@@ -301,11 +309,11 @@ def _split_gossip_name(name: str) -> tuple[str, str, list[str]]:
         check_for_gossip(method, f"in the variant {name!r}")
         averaging.build(method)
     if len(methods) > 1:
-        raise _bad_argument(name, "one averaging method at most")
+        raise _invalid_variant_argument_error(name, "one averaging method at most")
     return topology_name, methods[0] if methods else "plain", switches
 
 
-def _bad_argument(variant: str, expected: str) -> SettingsError:
+def _invalid_variant_argument_error(variant: str, expected: str) -> SettingsError:
     return SettingsError(
         f"variant {variant!r} was given", f"expected {expected}", "correct it or leave the colon out"
     )

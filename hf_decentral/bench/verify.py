@@ -18,8 +18,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.bench.models import World, init_world
-from hf_decentral.bench.settings import Settings
+from hf_decentral.bench.models import WorkerContext, init_worker_context
+from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.codecs.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
@@ -31,7 +31,7 @@ _DELAY_CYCLES = 2 * 10**8  # about 0.1 s, much longer than the model's backward 
 NO_COMPILER = "torch.compile failed, so the quantizer stays eager"
 
 
-def _build_model(world: World, layers: int = 2) -> nn.Sequential:
+def _build_model(world: WorkerContext, layers: int = 2) -> nn.Sequential:
     torch.manual_seed(world.worker)
     return nn.Sequential(*(nn.Linear(_WIDTH, _WIDTH) for _ in range(layers))).to(world.device)
 
@@ -40,29 +40,35 @@ def _flatten(tensors: Iterable[Tensor | None]) -> Tensor:
     return torch.cat([to_local(tensor.detach()).flatten() for tensor in tensors if tensor is not None])
 
 
-def _all_reduce_mean_(own: Tensor) -> Tensor:
-    dist.all_reduce(own.div_(dist.get_world_size()))
-    return own
+def _all_reduce_mean_(tensor: Tensor) -> Tensor:
+    dist.all_reduce(tensor.div_(dist.get_world_size()))
+    return tensor
 
 
 def _relative_error(result: Tensor, expected: Tensor) -> float:
     return float((result - expected).norm() / expected.norm())
 
 
-def _splits_in_two(world: World) -> bool:
+def _can_split_into_two_hosts(world: WorkerContext) -> bool:
     return world.workers >= 4 and world.workers % 2 == 0
 
 
-def _assign_shared_hosts(world: World) -> tuple[int, ...]:
-    """Return two equal hosts of several workers, or else one host of all."""
-    return tuple(2 * worker // world.workers * _splits_in_two(world) for worker in range(world.workers))
+def _assign_multi_worker_hosts(world: WorkerContext) -> tuple[int, ...]:
+    """Return a pretended host for each worker: two equal hosts of several workers if possible, else one for
+    all.
+    """
+    return tuple(
+        2 * worker // world.workers * _can_split_into_two_hosts(world) for worker in range(world.workers)
+    )
 
 
-def _check_gossip(averaging: str, world: World, shared_hosts: bool = False) -> float:
+def _measure_gossip_error(averaging: str, world: WorkerContext, shared_hosts: bool = False) -> float:
     """Return the relative error of one gossip round among all workers against the exact mean."""
     model = _build_model(world)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    topology, hosts = ("hierarchical", _assign_shared_hosts(world)) if shared_hosts else ("complete", None)
+    topology, hosts = (
+        ("hierarchical", _assign_multi_worker_hosts(world)) if shared_hosts else ("complete", None)
+    )
     handle = gossip(decentralize(optimizer, topology, averaging=averaging, hosts=hosts))
     for parameter in model.parameters():
         parameter.grad = torch.randn_like(parameter)
@@ -74,8 +80,8 @@ def _check_gossip(averaging: str, world: World, shared_hosts: bool = False) -> f
     return error
 
 
-def _check_all_reduce(
-    fmt: str, world: World, shared_hosts: bool = False, compiled: bool = False
+def _measure_all_reduce_error(
+    fmt: str, world: WorkerContext, shared_hosts: bool = False, compiled: bool = False
 ) -> float | None:
     """Return the relative error of quantized gradients summed over several steps; None if compiling fails.
 
@@ -83,7 +89,7 @@ def _check_all_reduce(
     """
     model = _build_model(world)
     wrapped = DistributedDataParallel(model)
-    handler = QuantizedAllReduce(fmt, _assign_shared_hosts(world) if shared_hosts else None)
+    handler = QuantizedAllReduce(fmt, _assign_multi_worker_hosts(world) if shared_hosts else None)
     handler.attach(wrapped)
     if compiled and not all(world.gather(handler.compile())):
         handler.close()
@@ -101,12 +107,12 @@ def _check_all_reduce(
     return error if equal else float("inf")  # replicas would drift apart
 
 
-def _check_fsdp(world: World) -> float:
+def _measure_fsdp_error(world: WorkerContext) -> float:
     """Return the relative error of the quantized All-Reduce under FSDP2 in bf16.
 
     FSDP2 frees each layer's buffer early, and a reduction that starts late must still find it.
     """
-    shards = 2 if _splits_in_two(world) else 1
+    shards = 2 if _can_split_into_two_hosts(world) else 1
     mesh = init_device_mesh(
         world.device.type, (world.workers // shards, shards), mesh_dim_names=("dp", "shard")
     )
@@ -133,31 +139,33 @@ def _check_fsdp(world: World) -> float:
     return error
 
 
-Cases = dict[str, tuple[Callable[[World], float | None], float]]
+Cases = dict[str, tuple[Callable[[WorkerContext], float | None], float]]
 """By name: a check that returns a relative error (None if it cannot compile), and its tolerance."""
 
 CASES: Cases = {
-    "gossip": (partial(_check_gossip, "plain"), 1e-5),
-    "gossip int8": (partial(_check_gossip, "int8"), 0.1),
-    "gossip on shared hosts": (partial(_check_gossip, "plain", shared_hosts=True), 1e-5),
+    "gossip": (partial(_measure_gossip_error, "plain"), 1e-5),
+    "gossip int8": (partial(_measure_gossip_error, "int8"), 0.1),
+    "gossip on shared hosts": (partial(_measure_gossip_error, "plain", shared_hosts=True), 1e-5),
     **{
-        f"All-Reduce {name}": (partial(_check_all_reduce, name), FORMATS[name].tolerance)
+        f"All-Reduce {name}": (partial(_measure_all_reduce_error, name), FORMATS[name].tolerance)
         for name in QUANTIZED
     },
     "int4 on shared hosts": (
-        partial(_check_all_reduce, "int4", shared_hosts=True),
+        partial(_measure_all_reduce_error, "int4", shared_hosts=True),
         FORMATS["int4"].tolerance,
     ),
-    "int8 under FSDP2 in bf16": (_check_fsdp, 0.05),
+    "int8 under FSDP2 in bf16": (_measure_fsdp_error, 0.05),
 }
 # Last, since a process keeps its compiled quantizers.
 COMPILED: Cases = {
-    "int4 compiled": (partial(_check_all_reduce, "int4", compiled=True), FORMATS["int4"].tolerance)
+    "int4 compiled": (partial(_measure_all_reduce_error, "int4", compiled=True), FORMATS["int4"].tolerance)
 }
 
 
-def verify(world: World, cases: Cases = CASES) -> tuple[bool, str]:
-    """Return whether all cases pass on all workers, and a line that reports them. Collective."""
+def verify(world: WorkerContext, cases: Cases = CASES) -> tuple[bool, str]:
+    """Run the accuracy checks ``cases`` on all workers; return whether all pass, and a one-line report.
+    Collective.
+    """
     passed, parts = True, []
     for name, (case, limit) in cases.items():
         if None in (errors := world.gather(case(world))):
@@ -171,11 +179,11 @@ def verify(world: World, cases: Cases = CASES) -> tuple[bool, str]:
 
 
 def main() -> None:
-    """Run the checks as one of the workers that torchrun's variables describe."""
+    """Check gossip and quantized All-Reduce against a plain All-Reduce, as one worker started by torchrun."""
     parser = ArgumentParser(description=__doc__)
     parser.add_argument("--compile", action="store_true", help="check the compiled quantizer on CPUs too")
     asked = parser.parse_args().compile
-    world = init_world(Settings())
+    world = init_worker_context(WorkloadSettings())
     compiles = asked or world.device.type == "cuda"
     passed, report = verify(world, CASES | COMPILED if compiles else CASES)
     report += "" if compiles else "; --compile also checks the compiled quantizer"

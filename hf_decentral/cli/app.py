@@ -43,7 +43,7 @@ _FORMER_FLAGS = {"bandwidth": "link", "batch": "batch-size", "out": "output-dir"
 _METAVARS = {Path: "FOLDER", Path | None: "FILE", bool: ""}
 
 
-def _make_parameter(field: Field[Any], kind: Any) -> inspect.Parameter:
+def _field_to_typer_parameter(field: Field[Any], kind: Any) -> inspect.Parameter:
     """Convert a dataclass field to the annotated parameter from which typer builds a flag."""
     settings = dict(field.metadata)
     short = settings.pop("short", "")
@@ -59,7 +59,7 @@ def _make_parameter(field: Field[Any], kind: Any) -> inspect.Parameter:
     )
 
 
-class _PlainHelpFlag:
+class _HelpWithoutMetavarMixin:
     """A mixin that lists ``--help`` without the ``<bool>`` that typer appends to every switch."""
 
     def get_help_option(self, context: Any) -> Any:
@@ -69,8 +69,8 @@ class _PlainHelpFlag:
         return option
 
 
-def _add_plain_help(kind: type[Any]) -> Any:
-    return type(kind.__name__, (_PlainHelpFlag, kind), {})
+def _with_help_mixin(kind: type[Any]) -> Any:
+    return type(kind.__name__, (_HelpWithoutMetavarMixin, kind), {})
 
 
 def add_command(app: typer.Typer, name: str, command: type[Any], **settings: Any) -> None:
@@ -83,11 +83,13 @@ def add_command(app: typer.Typer, name: str, command: type[Any], **settings: Any
         command(**values).run()
 
     hints = get_type_hints(command)
-    parameters = [_make_parameter(field, hints[field.name]) for field in fields(command) if field.metadata]
+    parameters = [
+        _field_to_typer_parameter(field, hints[field.name]) for field in fields(command) if field.metadata
+    ]
     invoke.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     # Unwrap each paragraph: typer wraps it to the terminal's width.
     paragraphs = (" ".join(paragraph.split()) for paragraph in (command.__doc__ or "").split("\n\n"))
-    settings["cls"] = _add_plain_help(settings.get("cls", TyperCommand))
+    settings["cls"] = _with_help_mixin(settings.get("cls", TyperCommand))
     app.command(name, help="\n\n".join(paragraphs), **settings)(invoke)
 
 
@@ -113,15 +115,17 @@ def _declare_global_flags(
         ),
     ] = False,
 ) -> None:
-    """Declare the flags that come before a verb."""
+    """Declare the flags that come before a subcommand, such as ``--version``."""
 
 
 def build_app(requested: str = "") -> typer.Typer:
-    """Build the application. If ``requested`` is a verb, import only its module, which is faster."""
+    """Build the typer application. If ``requested`` names a subcommand, import only that one, which is
+    faster.
+    """
     app = typer.Typer(
         name="hf-decentral",
         help=_HELP,
-        cls=_add_plain_help(TyperGroup),
+        cls=_with_help_mixin(TyperGroup),
         no_args_is_help=True,
         context_settings={"token_normalize_func": _normalize_flag},
         add_completion=False,
@@ -138,5 +142,5 @@ def build_app(requested: str = "") -> typer.Typer:
     for command in app.registered_commands:
         command.rich_help_panel = panels[str(command.name)]
     for group in app.registered_groups:
-        group.rich_help_panel, group.cls = panels[str(group.name)], _add_plain_help(TyperGroup)
+        group.rich_help_panel, group.cls = panels[str(group.name)], _with_help_mixin(TyperGroup)
     return app

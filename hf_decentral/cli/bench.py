@@ -9,11 +9,11 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from hf_decentral.bench.settings import Benchmark
+from hf_decentral.bench.settings import BenchmarkSettings
 from hf_decentral.cli.app import add_command
 
 
-class SpacedListCommand(TyperCommand):
+class SpaceSeparatedListCommand(TyperCommand):
     """A command that also accepts space-separated lists, as in ``--variants ddp aer``."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -29,7 +29,7 @@ class SpacedListCommand(TyperCommand):
 
 
 @dataclass
-class Bench(Benchmark):
+class Bench(BenchmarkSettings):
     """Measure step times and compare them with DDP, on slow links, on loopback, or in a launched run.
 
     Reports step time, bytes sent, wait time and memory. All methods share one run, in alternating blocks.
@@ -46,5 +46,5 @@ class Bench(Benchmark):
 
 
 def register_command(app: typer.Typer) -> None:
-    """Register ``bench`` with a parser that accepts space-separated lists."""
-    add_command(app, "bench", Bench, cls=SpacedListCommand)
+    """Add the ``bench`` subcommand to ``app``, with a parser that accepts space-separated lists."""
+    add_command(app, "bench", Bench, cls=SpaceSeparatedListCommand)

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import typer
 
-from hf_decentral.bench.settings import Calibration, Settings
+from hf_decentral.bench.settings import CalibrationSettings, WorkloadSettings
 from hf_decentral.cli.app import add_command, errors
-from hf_decentral.cli.bench import SpacedListCommand
+from hf_decentral.cli.bench import SpaceSeparatedListCommand
 from hf_decentral.config.options import option
 from hf_decentral.errors import LaunchError, SettingsError
 
 
 @dataclass
-class Calibrate(Calibration):
+class Calibrate(CalibrationSettings):
     """Measure a cluster's links and the compute times of a model on it, and write them for plan.
 
     Under accelerate launch or torchrun the workers of that run are measured; without a launcher they are
@@ -40,15 +40,17 @@ class Calibrate(Calibration):
         if not self.script:
             main(self, sys.argv[1:])
             return
-        self._check_script()
+        self._check_script_arguments()
         check_output_path(Path(self.out))
         from hf_decentral.bench.calibrate_script import calibrate_script
 
         calibrate_script(self.script, Path(self.out))
 
-    def _check_script(self) -> None:
+    def _check_script_arguments(self) -> None:
         given = [
-            f"--{f.name.replace('_', '-')}" for f in fields(Settings) if getattr(self, f.name) != f.default
+            f"--{f.name.replace('_', '-')}"
+            for f in fields(WorkloadSettings)
+            if getattr(self, f.name) != f.default
         ]
         if given:
             raise SettingsError(
@@ -62,10 +64,10 @@ class Calibrate(Calibration):
                 "expected two or more workers, whose links are measured",
                 "launch it as for training: accelerate launch -m hf_decentral.cli calibrate -- train.py",
             )
-        if self.seconds != Calibration.seconds and os.environ["RANK"] == "0":
+        if self.seconds != CalibrationSettings.seconds and os.environ["RANK"] == "0":
             errors.print("--seconds has no effect with a script: a fixed number of its steps is timed.")
 
 
 def register_command(app: typer.Typer) -> None:
-    """Register ``calibrate`` with a parser that accepts space-separated lists."""
-    add_command(app, "calibrate", Calibrate, cls=SpacedListCommand)
+    """Add the ``calibrate`` subcommand to ``app``, with a parser that accepts space-separated lists."""
+    add_command(app, "calibrate", Calibrate, cls=SpaceSeparatedListCommand)

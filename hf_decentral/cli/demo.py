@@ -34,7 +34,7 @@ class Demo:
     seconds: float | None = option(f"Training time of each run; default: {DEFAULT_SECONDS}.")
 
     def run(self) -> None:
-        """Train all variants from the start, and compare them."""
+        """Train the small GPT-2 from scratch with each communication method, and compare their losses."""
         default = {"seconds": DEFAULT_SECONDS} if self.steps is None and self.seconds is None else {}
         experiment = ReproduceSettings("gpt2", **vars(self) | default).build_experiment()
         Runner(

@@ -32,7 +32,7 @@ class Init:
     all: bool = option("Also copy the research scripts, their plans and the other examples.", False)
 
     def run(self) -> None:
-        """Copy the files and report what was done."""
+        """Copy the bundled scripts, recipes and launch files, and print what was done."""
         result = copy_bundled_files(self.folder, self.all, self.force)
         lines = [f"{self.folder}: " + ", ".join(f"{len(names)} {kind}" for kind, names in result.items())]
         lines += [f"Kept your version of {name} (--force overwrites it)." for name in result["kept"]]

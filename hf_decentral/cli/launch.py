@@ -97,7 +97,7 @@ class Launch:
     attached: bool = option("Started by the first machine through ssh.", False, hidden=True)
 
     def run(self) -> None:
-        """Launch, and exit with the run's status."""
+        """Start the training script on this machine, and exit with its status."""
         from hf_decentral.launch.launcher import launch
 
         flags = dict(vars(self))

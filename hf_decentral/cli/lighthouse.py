@@ -29,7 +29,7 @@ class Lighthouse:
     json: Path | None = option("Write the address to this JSON file.")
 
     def run(self) -> None:
-        """Serve until interrupted."""
+        """Run the coordinator server until it is interrupted."""
         if not 0.5 <= self.heartbeat_timeout <= 3600:
             raise out_of_range(
                 "--heartbeat-timeout", self.heartbeat_timeout, "0.5 to 3600 seconds", "leave it out"

@@ -15,9 +15,9 @@ from hf_decentral import files
 from hf_decentral.timing.plan_report import (
     describe_cluster,
     format_milliseconds,
-    list_notes,
+    list_table_footnotes,
     plot_scaling,
-    select_rows,
+    select_rows_to_print,
 )
 from hf_decentral.timing.plan_settings import PlanSettings
 from hf_decentral.timing.units import format_number
@@ -75,7 +75,7 @@ class Plan(PlanSettings):
         show = partial(console.print, markup=False, soft_wrap=True)
         show(_wrap_lines([f"recommended: {planned.recommendation.why}", "", describe_cluster(measured), ""]))
         console.print(_build_table(planned, self.global_batch is not None), width=WIDTH)
-        show(_wrap_lines(["", *list_notes(planned, notes)]))
+        show(_wrap_lines(["", *list_table_footnotes(planned, notes)]))
         result = {
             "rows": [asdict(row) for row in planned.rows],
             "recommendation": asdict(planned.recommendation),
@@ -107,7 +107,7 @@ def _build_table(plan: PlanResult, samples: bool) -> Table:
         "cost": lambda row: None if row.cost is None else format_number(row.cost * row.steps_to_same_loss),
         "faster than\nAll-Reduce": lambda row: f"x {row.speedup_over_allreduce:.2f}",
     }
-    rows, advice = select_rows(plan), plan.recommendation
+    rows, advice = select_rows_to_print(plan), plan.recommendation
     table = Table(box=box.SIMPLE, padding=(0, 1, 0, 0), show_edge=False)
     texts = [text for text in columns.values() if text(rows[0]) is not None]
     for heading, text in columns.items():

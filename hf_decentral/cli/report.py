@@ -21,7 +21,7 @@ class Report:
     json: Path | None = option("Write the result to this JSON file.")
 
     def run(self) -> None:
-        """Read the runs and show them side by side."""
+        """Read the finished runs' results, and print them side by side."""
         comparison = load(self.folders)
         comparison.show(make_console())
         write_json(self.json, comparison.as_dict())

@@ -42,7 +42,7 @@ class Simulate(SweepSettings):
     """
 
     def run(self) -> None:
-        """Run the sweep, print its tables and write its plots."""
+        """Simulate every combination of the settings, then print the tables and write the plots."""
         self.check()
         if self.json is not None:
             files.check_writable(self.json)

@@ -39,7 +39,7 @@ _MAX_LISTED = 8  # hosts, or rounds of a random topology, that are printed
 
 
 @dataclass(frozen=True)
-class List:
+class ListTopologiesCommand:
     """List all topologies, one per line."""
 
     json: Path | None = option("Write the result to this JSON file.")
@@ -55,7 +55,7 @@ class List:
 
 
 @dataclass(frozen=True)
-class Show:
+class ShowTopologyCommand:
     """Show a topology's rounds, mixing speed, traffic and largest stable learning rate.
 
     For example: hf-decentral topology show aer -n 16 --hosts 4 --png aer.png
@@ -122,7 +122,7 @@ class Show:
 
 
 @dataclass(frozen=True)
-class Speed:
+class MixingSpeedCommand:
     """Count the rounds that shrink the consensus distance a millionfold, starting from random values.
 
     For example: hf-decentral topology speed -n 8,64 --png speed.png ring 'base_graph(2)'
@@ -139,14 +139,14 @@ class Speed:
     json: Path | None = option("Write the result to this JSON file.")
 
     def run(self) -> None:
-        """Measure each topology with each number of workers."""
+        """Print how many rounds each topology needs to reach consensus, for each number of workers."""
         counts = parse_whole_numbers("--workers", self.workers, 1, "write for example 8,16,25")
         requested = self.topologies or names()
         check_topologies(requested)
         cells = [(name, count) for name in requested for count in counts]
         shown = track(cells, "rounds", console=errors, transient=True, disable=not errors.is_terminal)
         rows = [measure_speed(name, count) for name, count in shown]
-        console.print(_build_speed_table(rows, counts))
+        console.print(_build_mixing_speed_table(rows, counts))
         if any(row["how"] == "eigenvalues" for row in rows):
             console.print("* computed from eigenvalues, not run")
         for row in rows:
@@ -163,9 +163,9 @@ def register_command(app: typer.Typer) -> None:
         help="Show who averages with whom, how fast workers agree, and what is sent.", no_args_is_help=True
     )
     app.add_typer(group, name="topology")
-    add_command(group, "list", List)
-    add_command(group, "show", Show)
-    add_command(group, "speed", Speed)
+    add_command(group, "list", ListTopologiesCommand)
+    add_command(group, "show", ShowTopologyCommand)
+    add_command(group, "speed", MixingSpeedCommand)
 
 
 _LEGEND = {
@@ -176,14 +176,14 @@ _LEGEND = {
 
 
 def _build_rounds_table(topology: Topology) -> Table:
-    """Return a table of the rounds; consecutive equal rounds share a row."""
+    """Return a table of who averages with whom in each round; consecutive equal rounds share a row."""
     table = Table(
         "round", "who averages", "sent by a worker", title=f"{topology.name}, {topology.workers} workers"
     )
     shards = find_sharded_rounds(topology)
     rows = [
         (format_round(round), mean(count_sent(round, shards=shards.get(round.key))))
-        for round in _select_rounds(topology)
+        for round in _select_rounds_to_show(topology)
     ]
     for (words, multiple), equal in itertools.groupby(range(len(rows)), rows.__getitem__):
         first, *others = equal
@@ -191,13 +191,15 @@ def _build_rounds_table(topology: Topology) -> Table:
     return table
 
 
-def _select_rounds(topology: Topology) -> tuple[Round, ...]:
+def _select_rounds_to_show(topology: Topology) -> tuple[Round, ...]:
     return topology.rounds(_MAX_LISTED if topology.repeated() is None else None)
 
 
 def _describe_mixing(topology: Topology, mixing: Spectrum | None) -> list[str]:
-    """Return the lines below the table: legend, period, traffic, mixing and stable learning rate."""
-    shown, repeats = _select_rounds(topology), topology.repeated() is not None
+    """Return the lines printed below a topology's rounds: legend, period, traffic, mixing speed and stable
+    learning rate.
+    """
+    shown, repeats = _select_rounds_to_show(topology), topology.repeated() is not None
     period = (
         f"none; these are the first {len(shown)} steps"
         if repeats
@@ -234,7 +236,7 @@ def _format_steps(count: int) -> str:
     return "1 step" if count == 1 else f"{count} steps"
 
 
-def _build_speed_table(rows: Sequence[dict[str, Any]], workers: Sequence[int]) -> Table:
+def _build_mixing_speed_table(rows: Sequence[dict[str, Any]], workers: Sequence[int]) -> Table:
     """Return a table with a row for each topology and a column for each number of workers."""
     headings = ("topology", *(f"n={count}" for count in workers), "how")
     table = Table(box=box.SIMPLE, padding=(0, 1, 0, 0))
@@ -243,11 +245,11 @@ def _build_speed_table(rows: Sequence[dict[str, Any]], workers: Sequence[int]) -
     for name, cells in itertools.groupby(rows, lambda row: row["topology"]):
         own = list(cells)
         ways = dict.fromkeys(row["how"] for row in own if row["how"] not in (None, "eigenvalues"))
-        table.add_row(name, *map(_format_speed, own), ", ".join(ways))
+        table.add_row(name, *map(_format_mixing_speed, own), ", ".join(ways))
     return table
 
 
-def _format_speed(row: dict[str, Any]) -> str:
+def _format_mixing_speed(row: dict[str, Any]) -> str:
     if row["rounds"] is None:
         return "-"
     if row["exact_after"] is not None:

@@ -35,7 +35,9 @@ _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
 @dataclass(frozen=True)
 class Figures:
-    """Nominal figures of a cluster and a model; None means unknown."""
+    """The user's unmeasured figures for a cluster and a model, such as link rate and step time; None if
+    unknown.
+    """
 
     parameter_bytes: float | None = None  # bytes of the parameters
     hosts: int | None = None  # number of hosts
@@ -59,7 +61,7 @@ def assume_cluster(figures: Figures, model: str = "") -> Measured:
         figures: at least ``parameter_bytes`` and ``step_seconds``, and ``link`` for several hosts. By default
             one host with one worker, a PCIe bus inside, and a coefficient of variation of 0.05.
     """
-    hosts, size = _resolve_layout(figures, 1, 1)
+    hosts, size = _resolve_host_layout(figures, 1, 1)
     if figures.parameter_bytes is None:
         raise missing_flag_error("--model or --params", "to count the bytes that are sent")
     if figures.step_seconds is None:
@@ -76,7 +78,7 @@ def assume_cluster(figures: Figures, model: str = "") -> Measured:
         slow=dict(figures.slow or {}),
         link=figures.link or "none",
         latency=_LATENCY if figures.latency is None else figures.latency,
-        hosts=_assign_hosts(hosts, size),
+        hosts=_assign_workers_to_hosts(hosts, size),
         inside=figures.intra_link or "160gbit",
         inside_latency=_INSIDE_LATENCY,
     )
@@ -89,7 +91,8 @@ def assume_cluster(figures: Figures, model: str = "") -> Measured:
 def override_figures(
     measured: Measured, figures: Figures, flag: str = "--params"
 ) -> tuple[Measured, list[str]]:
-    """Return the measured cluster with the given figures replaced, and notes for the user.
+    """Return the measured cluster with the user's figures (such as the link rate) in place of the measured
+    ones, and notes on what was extrapolated.
 
     A replaced figure gets the uncertainty of an assumption, as do the links if the layout changes.
 
@@ -101,8 +104,8 @@ def override_figures(
             out of range.
     """
     notes: list[str] = []
-    other = _override_step_time(_override_model(measured, figures, flag), figures)
-    other = _override_layout(other, figures, notes)
+    other = _override_step_time(_override_model_size(measured, figures, flag), figures)
+    other = _override_host_layout(other, figures, notes)
     cluster, changes = other.cluster, dict[str, Any]()
     # A link that did not exist in the measurement has a latency of 0.
     if figures.link is not None:
@@ -121,7 +124,9 @@ def override_figures(
 
 
 def format_lognormal(mean: float, cv: float) -> str:
-    """Return the spec of a lognormal distribution with this mean (seconds) and coefficient of variation."""
+    """Return text such as ``"lognormal(0.1, 0.3)"`` for durations with this mean (seconds) and coefficient of
+    variation.
+    """
     if cv == 0:
         return f"{mean:.9g}"
     variance = math.log1p(cv * cv)
@@ -133,7 +138,7 @@ def matches_model_size(measured: Measured, parameter_bytes: float) -> bool:
     return abs(parameter_bytes / measured.work.parameter_bytes - 1) <= _SIZE_TOLERANCE
 
 
-def _override_model(measured: Measured, figures: Figures, flag: str) -> Measured:
+def _override_model_size(measured: Measured, figures: Figures, flag: str) -> Measured:
     work, size = measured.work, figures.parameter_bytes
     measured_dtype = measured.about.get("dtype", "float32")
     dtype = figures.dtype or measured_dtype
@@ -165,13 +170,13 @@ def _override_step_time(measured: Measured, figures: Figures) -> Measured:
     return replace(measured, cluster=replace(measured.cluster, compute=text))
 
 
-def _override_layout(measured: Measured, figures: Figures, notes: list[str]) -> Measured:
+def _override_host_layout(measured: Measured, figures: Figures, notes: list[str]) -> Measured:
     if figures.hosts is None and figures.workers_per_host is None:
         return measured
     sizes = count_workers_per_host(measured)
     if figures.workers_per_host is None:
-        check_equal_hosts(sizes)
-    hosts, size = _resolve_layout(figures, len(sizes), sizes[0])
+        check_equal_host_sizes(sizes)
+    hosts, size = _resolve_host_layout(figures, len(sizes), sizes[0])
     if [size] * hosts == sizes:
         return measured
     if hosts > 1 and len(sizes) == 1 and figures.link is None:
@@ -184,17 +189,17 @@ def _override_layout(measured: Measured, figures: Figures, notes: list[str]) -> 
     notes.append(
         f"{known} workers were measured (hosts x workers of each); {hosts} x {size} are extrapolated"
     )
-    other = with_layout(measured, hosts, size)
+    other = resize_cluster(measured, hosts, size)
     if dropped := sorted(set(measured.cluster.slow) - set(other.cluster.slow)):
         notes.append(f"slow workers that this layout does not have: {dropped}")
     return _widen_uncertainty(other, ("link", "inside"))
 
 
-def with_layout(measured: Measured, hosts: int, size: int) -> Measured:
-    """Return the cluster resized to ``hosts`` hosts of ``size`` workers, with the same links and speeds."""
-    workers = hosts * size
+def resize_cluster(measured: Measured, hosts: int, workers_per_host: int) -> Measured:
+    """Return the cluster with other numbers of hosts and workers per host, and the same links and speeds."""
+    workers = hosts * workers_per_host
     slow = {worker: factor for worker, factor in measured.cluster.slow.items() if worker < workers}
-    cluster = replace(measured.cluster, hosts=_assign_hosts(hosts, size), slow=slow)
+    cluster = replace(measured.cluster, hosts=_assign_workers_to_hosts(hosts, workers_per_host), slow=slow)
     return replace(measured, workers=workers, cluster=cluster)
 
 
@@ -209,12 +214,12 @@ def _widen_uncertainty(measured: Measured, names: Sequence[str]) -> Measured:
     return replace(measured, uncertainty={**measured.uncertainty, **wider})
 
 
-def _assign_hosts(hosts: int, size: int) -> tuple[int, ...]:
-    return tuple(host for host in range(hosts) for _ in range(size))
+def _assign_workers_to_hosts(hosts: int, workers_per_host: int) -> tuple[int, ...]:
+    return tuple(host for host in range(hosts) for _ in range(workers_per_host))
 
 
-def _resolve_layout(figures: Figures, hosts: int, size: int) -> tuple[int, int]:
-    """Return the number of hosts and of workers per host; ``hosts`` and ``size`` are the defaults."""
+def _resolve_host_layout(figures: Figures, hosts: int, size: int) -> tuple[int, int]:
+    """Return the numbers of hosts and of workers per host in ``figures``, or else ``hosts`` and ``size``."""
     for flag, value in (("--hosts", figures.hosts), ("--workers-per-host", figures.workers_per_host)):
         if value is not None and value < 1:
             advice = "count the machines, and the workers on each"
@@ -229,11 +234,11 @@ def _resolve_layout(figures: Figures, hosts: int, size: int) -> tuple[int, int]:
     return hosts, size
 
 
-def check_equal_hosts(sizes: Sequence[int]) -> None:
+def check_equal_host_sizes(workers_per_host: Sequence[int]) -> None:
     """Raise a :class:`SettingsError` unless all hosts have the same number of workers."""
-    if len(set(sizes)) > 1:
+    if len(set(workers_per_host)) > 1:
         raise SettingsError(
-            f"the hosts have {','.join(map(str, sizes))} workers",
+            f"the hosts have {','.join(map(str, workers_per_host))} workers",
             "a launch file, and a plan for another layout, need the same number of workers on every host",
             "give both --hosts and --workers-per-host",
         )

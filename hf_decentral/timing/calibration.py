@@ -11,7 +11,7 @@ import torch
 
 from hf_decentral.timing.codec_costs import METHODS, CodecCosts, measure_codec_costs, measure_quantizer_costs
 from hf_decentral.timing.describe import describe_cluster
-from hf_decentral.timing.measured import Measured, ProbeResult, Shapes
+from hf_decentral.timing.measured import LinkProbeResult, Measured, Shapes
 from hf_decentral.timing.probe import Progress, probe_links
 from hf_decentral.timing.timers import StepSummary
 
@@ -22,12 +22,15 @@ class Measurements:
 
     steps: Sequence[StepSummary]  # by worker
     costs: Sequence[CodecCosts]  # by worker
-    probed: ProbeResult
+    probed: LinkProbeResult
     shapes: Shapes  # of the trained parameters
     about: dict[str, Any] = field(default_factory=dict)  # extra information for the cluster file
 
     def to_measured(self, steps: Sequence[StepSummary], model: str = "") -> Measured:
-        """Return the cluster description for these step times, with codec costs scaled to their model."""
+        """Build the planner's cluster description from these measurements and the step times ``steps``.
+
+        Codec costs are scaled to the size of the model that ``steps`` timed.
+        """
         scale = steps[0].parameter_bytes / self.steps[0].parameter_bytes
         costs = [own.scaled(scale) for own in self.costs]
         shapes = self.shapes if scale == 1 else ()
@@ -49,7 +52,7 @@ def measure_cluster(
     max_codec_bytes: int | None = None,
     progress: Progress = lambda what: None,
 ) -> Measurements:
-    """Probe the links and time the codecs on every worker. Collective.
+    """Measure the speed of the network links and of the compression codecs on every worker. Collective.
 
     Args:
         steps: the step times of each worker.

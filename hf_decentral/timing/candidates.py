@@ -59,8 +59,8 @@ _LOW_BIT_ENCODE_RATIO = 2.5
 
 
 @dataclass(frozen=True)
-class Payload:
-    """The size and effect of one exchange between two workers, under some averaging method.
+class PayloadStats:
+    """How many bytes an averaging method sends between two workers, and how close it brings their weights.
 
     Attributes:
         share: bytes that a worker sent, as a share of the parameters' bytes.
@@ -73,26 +73,27 @@ class Payload:
     remaining: float
 
 
-class _RecordingTransport(Memory):
+class _CodecDetectingTransport(Memory):
     """An in-memory transport that records whether any message was encoded."""
 
     saw_codec = False
 
     def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
-        """Start the exchange, and record whether it uses a codec."""
+        """Start an in-memory transfer, and set ``saw_codec`` if its payload is compressed."""
         self.saw_codec = self.saw_codec or request.codec is not None
         return super().start(request, step, bucket)
 
 
 @lru_cache(maxsize=64)
-def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> Payload:
-    """Run one exchange of an averaging method on Gaussian weights, and return its size and effect.
+def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> PayloadStats:
+    """Average two workers' random weights once with the named method, and return the relative bytes sent and
+    the difference that remains.
 
     Raises:
         SettingsError: no method has that name.
     """
     method = methods.build(name)
-    topology, transport, state = complete(2), _RecordingTransport(2), State()
+    topology, transport, state = complete(2), _CodecDetectingTransport(2), State()
     state.local = Local(workers=(0, 1), loss=torch.ones(2))
     x = torch.zeros(2, _MATRIX_SIDE, _MATRIX_SIDE, dtype=dtype)
     bucket = Buckets([x], 2, inf)[0]
@@ -105,7 +106,7 @@ def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> Payload:
         Transfer(method(bucket.x, topology(0), state), bucket.x, transport, 0, 0, method.background), state
     )
     after = float((x[0] - x[1]).double().norm())
-    return Payload(
+    return PayloadStats(
         transport.sent_bytes / (x[0].numel() * x.element_size()), transport.saw_codec, after / before
     )
 
@@ -137,7 +138,8 @@ def estimate_averaging_cost(measured: Measured, name: str) -> CompressionCost | 
 
 
 def estimate_quantizer_cost(measured: Measured, fmt: str) -> CompressionCost:
-    """Return the bytes of a quantized All-Reduce, and the seconds to encode and decode all gradients once.
+    """Return the relative message size of a quantized All-Reduce, and its seconds to encode and decode all
+    gradients once.
 
     Bytes are always counted, since tiles depend on the number of workers. Seconds that were not measured are
     estimated from those of gossip's codec, or else as in :func:`estimate_averaging_cost`.
@@ -219,14 +221,16 @@ def list_candidates(
                 )
             except (SettingsError, TopologyError) as error:
                 if names is not None or averagings is not None:
-                    left_out[f"{name} + {averaging}"] = _summarize_error(error)
+                    left_out[f"{name} + {averaging}"] = _format_error_in_one_line(error)
                 continue
             chosen.append(Candidate(topology.name, averaging, topology, plan.order.value, plan.extra_delay))
     return chosen, left_out
 
 
 def _list_gradient_formats(measured: Measured) -> list[str]:
-    """Return how All-Reduce can compress gradients; on a single host they are not quantized."""
+    """Return the compression formats that All-Reduce can use on this cluster; quantized ones need several
+    hosts.
+    """
     unquantized = (name for name in FORMATS if name not in QUANTIZED)
     hooks = [name for name in unquantized if measure_payload(name, get_parameter_dtype(measured)).share < 1]
     return [*hooks, *QUANTIZED] if len(set(measured.hosts)) > 1 else hooks
@@ -235,7 +239,7 @@ def _list_gradient_formats(measured: Measured) -> list[str]:
 def _explain_unusable_formats(
     measured: Measured, names: Sequence[str], averagings: Sequence[str]
 ) -> dict[str, str]:
-    """Return why each requested combination with a gradient-only format cannot run."""
+    """Return why requested configurations cannot run, if only a multi-host All-Reduce has their format."""
     reasons = {name: "only All-Reduce has this averaging" for name in names if name != ALLREDUCE}
     if len(set(measured.hosts)) == 1:
         reasons[ALLREDUCE] = "gradients are quantized only between hosts"
@@ -246,7 +250,10 @@ def _explain_unusable_formats(
 def _build_topologies(
     measured: Measured, names: Sequence[str] | None, left_out: dict[str, str]
 ) -> Iterator[tuple[str, Topology]]:
-    """Yield the name and object of each topology that fits; add requested misfits to ``left_out``."""
+    """Yield the name and object of each topology that supports this cluster's workers and hosts.
+
+    If a topology in ``names`` does not, the reason is stored in ``left_out``.
+    """
     seen: set[Hashable] = set()
     for name in dict.fromkeys(TOPOLOGIES if names is None else names):
         if name == ALLREDUCE:
@@ -255,31 +262,32 @@ def _build_topologies(
             topology = topologies.build(name, measured.workers, measured.hosts)
         except TopologyError as error:
             if names is not None:
-                left_out[name] = _summarize_error(error)
+                left_out[name] = _format_error_in_one_line(error)
             continue
         if names is None and _exchanges_too_rarely(topology):
             continue
-        key = get_equivalence_key(topology) if names is None else topology.name
+        key = get_topology_equivalence_key(topology) if names is None else topology.name
         if key not in seen:
             seen.add(key)
             yield name, topology
 
 
 def _exchanges_too_rarely(topology: Topology) -> bool:
-    """Return whether workers exchange less often than in every fourth step, for which no loss was measured.
+    """Return whether a topology communicates in fewer than a quarter of its steps.
 
-    ``every(4, aer)`` does with one worker per host, where every second round of ``aer`` is idle.
+    The effect of that on the loss was never measured. An example is ``every(4, aer)`` with one worker per
+    host, where every second round of ``aer`` is idle.
     """
     rounds = topology.rounds() if topology.period is not None else ()
     return 4 * sum(not round.idle for round in rounds) < len(rounds)
 
 
-def _summarize_error(error: Exception) -> str:
+def _format_error_in_one_line(error: Exception) -> str:
     return " ".join(part.strip() for part in str(error).split("\n")[:2])
 
 
-def get_equivalence_key(topology: Topology) -> Hashable:
-    """Return a key that is equal for topologies with the same rounds and the same sharding."""
+def get_topology_equivalence_key(topology: Topology) -> Hashable:
+    """Return a key for dropping duplicates: it is equal for topologies that communicate in the same way."""
     if topology.period is None:
         return topology.name
     rounds = [round.rows if round.groups is None else round.groups for round in topology.rounds()]

@@ -34,7 +34,7 @@ from hf_decentral.topology.base import Topology
 
 
 class RoundTraffic(NamedTuple):
-    """The bytes that were sent in one round."""
+    """One round of communication, with the bytes that were sent in it and whether they were compressed."""
 
     round: Round  # who receives from whom
     bytes: float  # sent by a worker, mean over the workers
@@ -43,7 +43,7 @@ class RoundTraffic(NamedTuple):
 
 @dataclass(frozen=True)
 class Exchange:
-    """The communication and averaging work that one step waits for."""
+    """The transfers of one simulated step, and its time to encode and average them."""
 
     # Phases run in sequence. Each lists its concurrent transfers: link costs, and one worker's payload bytes.
     phases: Sequence[Sequence[tuple[RoundCosts, float]]]
@@ -54,7 +54,11 @@ class Exchange:
     at_once: bool = False  # whether averaging waits until everything has arrived
 
     def arrival_times(self, begun: Vector, share: float = 1.0) -> Vector:
-        """Return when each worker has received ``share`` of its data, ``[W]``."""
+        """Return when each worker has received the fraction ``share`` of its incoming bytes, ``[W]`` in
+        seconds.
+
+        ``begun`` is the time at which each worker starts sending.
+        """
         at = begun
         for phase in self.phases:
             at = np.maximum.reduce([at, *(costs.arrival_times(at, share * size) for costs, size in phase)])
@@ -105,12 +109,17 @@ class Clock:
 
     @property
     def times(self) -> Vector:
-        """The start of each worker's next step, ``[W]`` in seconds; absent workers get the latest time."""
+        """The simulated time at which each worker begins its next step, ``[W]`` in seconds.
+
+        Workers that skipped the last step get the time of the slowest other one.
+        """
         times: Vector = self._times.copy()
         return times
 
     def build_exchange(self, phases: Sequence[Sequence[RoundTraffic]]) -> Exchange | None:
-        """Convert the traffic of one step into an :class:`Exchange`; return None if nothing was sent."""
+        """Return the :class:`Exchange` whose duration :meth:`advance` simulates for one step's traffic, or
+        None if nothing was sent.
+        """
         transfers = []
         for phase in phases:
             for sent in phase:
@@ -124,7 +133,7 @@ class Clock:
     def advance(
         self, exchange: Exchange | None, local_seconds: float = 0.0, absent: Collection[int] = ()
     ) -> None:
-        """Advance every worker's time by one step.
+        """Simulate one training step, and advance each worker's time by its compute and communication.
 
         Args:
             exchange: the communication that this step averages; None if nothing is sent.
@@ -136,22 +145,31 @@ class Clock:
         if exchange is None:
             begun = after = computed + local_seconds
         elif self._order is Order.AWC:
-            begun = after = self._finish_times(exchange, self._begins[0], computed) + local_seconds
+            begun = after = (
+                self._compute_averaging_end_times(exchange, self._begins[0], computed) + local_seconds
+            )
         elif self._order is Order.ATC:
             begun = computed + local_seconds
             # This exchange is not in `_begins` yet.
             latest = [*self._begins, begun][-(self._begins.maxlen or 1) :]
-            after = self._finish_times(exchange, latest[0], begun)
+            after = self._compute_averaging_end_times(exchange, latest[0], begun)
         else:
-            begun = after = self._finish_times(exchange, begin, begin) + (computed - begin) + local_seconds
+            begun = after = (
+                self._compute_averaging_end_times(exchange, begin, begin) + (computed - begin) + local_seconds
+            )
         if absent:
-            begun, after = (self._fill_absent(times, frozenset(absent)) for times in (begun, after))
+            begun, after = (
+                self._fill_absent_worker_times(times, frozenset(absent)) for times in (begun, after)
+            )
         self._times = after
         self._begins.append(begun)
         self.step += 1
 
-    def _finish_times(self, exchange: Exchange, begun: Vector, ready: Vector) -> Vector:
-        """Return when each worker has averaged, ``[W]``; it sends at ``begun`` and is free at ``ready``."""
+    def _compute_averaging_end_times(self, exchange: Exchange, begun: Vector, ready: Vector) -> Vector:
+        """Return the time at which each worker has received and averaged its neighbours' parameters, ``[W]``.
+
+        Each worker starts sending at ``begun``, and can start averaging at ``ready``.
+        """
         buckets = exchange.buckets
         bucket_seconds = exchange.after_seconds / buckets
         # An exchange waits for the one before it: they share their links.
@@ -181,8 +199,8 @@ class Clock:
         self._begins.clear()
         self._begins.extend(np.array(times, dtype=np.float64) for times in state["begins"])
 
-    def _fill_absent(self, times: Vector, absent: frozenset[int]) -> Vector:
-        """Return ``times`` with each absent worker set to the time of the slowest present one."""
+    def _fill_absent_worker_times(self, times: Vector, absent: frozenset[int]) -> Vector:
+        """Return ``times`` with each worker that skips this step set to the time of the slowest other one."""
         if len(absent) >= self.workers:
             raise no_workers_left_error(self.workers)
         gone = list(absent)

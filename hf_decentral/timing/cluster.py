@@ -28,7 +28,7 @@ Numbers = tuple[float, ...]
 
 
 class RandomStream(IntEnum):
-    """Independent streams of random numbers, one for each use."""
+    """Identifies what a random number is drawn for, so that different uses get independent numbers."""
 
     COMPUTE = 0
     PARTNER = 1
@@ -48,7 +48,7 @@ def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStream) -> 
 
 
 def draw_uniform(seed: int, step: int, worker: int, purpose: RandomStream) -> float:
-    """Return one worker's entry of :func:`draw_uniforms`."""
+    """Return one worker's uniform random number in (0, 1), determined by seed, step and purpose."""
     return float(draw_uniforms(seed, step, worker + 1, purpose)[worker])
 
 
@@ -58,11 +58,11 @@ _DISTRIBUTION_SPEC = re.compile(
 )
 
 
-def normal_quantile(u: Vector) -> Vector:
-    """Return the standard normal quantiles of the probabilities ``u``."""
+def normal_quantile(probabilities: Vector) -> Vector:
+    """Return the standard normal quantiles of the probabilities ``probabilities``."""
     import torch
 
-    deviates: Vector = torch.special.ndtri(torch.from_numpy(u)).numpy()
+    deviates: Vector = torch.special.ndtri(torch.from_numpy(probabilities)).numpy()
     return deviates
 
 
@@ -179,7 +179,7 @@ def parse_distribution(text: str) -> Distribution:
 
 @dataclass(frozen=True)
 class Cluster:
-    """Compute times and links of the workers of a run."""
+    """A timing model of a cluster: the workers' compute times, and the rates and latencies of their links."""
 
     compute: str = "0.1"  # spec of the distribution of a step's compute time
     # Factors on the compute time of some workers, such as `{3: 2.0}` for a straggler.
@@ -221,11 +221,13 @@ class Cluster:
 
     @cached_property
     def distribution(self) -> Distribution:
-        """The distribution of a step's compute time, before the factors in :attr:`slow`."""
+        """The distribution of a step's compute time, without the slowdown of individual slow workers."""
         return parse_distribution(self.compute)
 
     def check(self, workers: int) -> None:
-        """Raise a :class:`SettingsError` unless ``hosts`` and ``slow`` fit this number of workers."""
+        """Raise a :class:`SettingsError` if the host list or a slow worker's rank does not fit ``workers``
+        workers.
+        """
         if self.hosts is not None and len(self.hosts) != workers:
             advice = "give the host of each worker, or leave it out for one worker per host"
             raise out_of_range("hosts", list(self.hosts), f"{workers} entries, one per worker", advice)
@@ -236,7 +238,7 @@ class Cluster:
     def seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
         """Return each worker's compute time in a step, ``[W]`` in seconds."""
         times = self.distribution.quantile(
-            self._correlate(draw_uniforms(seed, step, workers, RandomStream.COMPUTE), step, seed)
+            self._correlate_quantiles(draw_uniforms(seed, step, workers, RandomStream.COMPUTE), step, seed)
         )
         for worker, factor in self.slow.items():
             times[worker] *= factor
@@ -245,12 +247,15 @@ class Cluster:
     def seconds_of(self, worker: int, step: int, seed: int = 0) -> float:
         """Return one worker's compute time in a step, in seconds."""
         own = np.array([draw_uniform(seed, step, worker, RandomStream.COMPUTE)])
-        return float(self.distribution.quantile(self._correlate(own, step, seed))[0]) * self.slow.get(
-            worker, 1.0
-        )
+        return float(
+            self.distribution.quantile(self._correlate_quantiles(own, step, seed))[0]
+        ) * self.slow.get(worker, 1.0)
 
-    def _correlate(self, quantiles: Vector, step: int, seed: int) -> Vector:
-        """Mix a component shared by all workers into their quantiles ``[W]`` (a Gaussian copula)."""
+    def _correlate_quantiles(self, quantiles: Vector, step: int, seed: int) -> Vector:
+        """Correlate the workers' uniform random numbers ``[W]``, so that their slow steps tend to coincide.
+
+        A component shared by all workers is mixed in (a Gaussian copula).
+        """
         if not self.correlation:
             return quantiles
         import torch

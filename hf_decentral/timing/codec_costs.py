@@ -61,7 +61,9 @@ def measure_codec_costs(
     barrier: Callable[[], object] = lambda: None,
     dtype: torch.dtype = torch.float32,
 ) -> CodecCosts:
-    """Time averaging, encoding and decoding for a pair of workers, by buckets and without sending.
+    """Measure how long one worker takes to encode, decode and average a model's parameters for gossip.
+
+    It times buckets of random data with one simulated neighbour, and sends nothing.
 
     Args:
         seconds: the approximate time budget.
@@ -73,7 +75,7 @@ def measure_codec_costs(
     share = seconds / (1 + len(methods))
     barrier()
     with torch.no_grad():
-        combine = time_workloads([_make_combine_workload(row) for row in rows], share, device)[0]
+        combine = time_workloads([_make_averaging_workload(row) for row in rows], share, device)[0]
         codings = {}
         for name in methods:
             barrier()
@@ -83,8 +85,8 @@ def measure_codec_costs(
     return CodecCosts(combine * buckets, codings)
 
 
-def _make_combine_workload(x: Tensor) -> Workload:
-    """Return a workload that averages one bucket with a neighbour's copy."""
+def _make_averaging_workload(x: Tensor) -> Workload:
+    """Return a function that averages the tensor ``x`` with a copy of it, and returns the seconds taken."""
     arrived, combine = x.clone(), Combiner()
 
     def run(now: Callable[[], float]) -> tuple[float, ...]:
@@ -115,15 +117,15 @@ class _CodecWorkload:
         encoded = now()
         while isinstance(request, Send):
             self.payload = request.payload[0].nbytes / self._x[0].nbytes
-            request = exchange.send(_simulate_reply(request))
+            request = exchange.send(_simulate_neighbour_reply(request))
         if isinstance(request, Joined):
             for _ in exchange:
                 continue
         return encoded - began, now() - encoded
 
 
-def _simulate_reply(request: Send) -> Tensor:
-    """Return the result of a request as if the neighbour had sent the same message."""
+def _simulate_neighbour_reply(request: Send) -> Tensor:
+    """Return what a send request would receive if the neighbour sent the same message; nothing is sent."""
     if request.codec is None or request.into is None:
         return request.payload
     payload = request.payload[0]
@@ -132,7 +134,10 @@ def _simulate_reply(request: Send) -> Tensor:
 
 
 def time_workloads(workloads: Sequence[Workload], seconds: float, device: torch.device) -> list[float]:
-    """Run the workloads in rotation after a warm-up, and return the median seconds of each stage."""
+    """Call the self-timing functions in turn for about ``seconds``, after a warm-up.
+
+    Return the median seconds of each stage that they time, such as encoding and decoding.
+    """
     clock = partial(read_clock, device)
     for part in workloads:
         part(clock)
@@ -149,7 +154,7 @@ def get_trained_shapes(parameters: Iterable[torch.Tensor]) -> Shapes:
 
 
 def guess_transformer_shapes(parameters: float) -> Shapes:
-    """Return the shapes that are assumed for a model of which only the size is known."""
+    """Return plausible parameter shapes of a transformer, for a model known only by its parameter count."""
     parameters = min(parameters, _MAX_PARAMETERS)
     exact = _WIDTH_FACTOR * math.pow(parameters, 1 / 3)
     unit = 64 if exact >= 64 else 8
@@ -158,7 +163,7 @@ def guess_transformer_shapes(parameters: float) -> Shapes:
 
 
 @lru_cache(maxsize=256)
-def _plan_chunks(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> list[Chunk]:
+def _plan_gradient_chunks(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> list[Chunk]:
     named = {str(k): shape for k, shape in enumerate(reversed(shapes))}
     return split_into_chunks(
         named, choose_chunk_size(sum(map(math.prod, shapes)), on_cpu), workers, QUANTIZED[fmt]
@@ -166,8 +171,11 @@ def _plan_chunks(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> list[C
 
 
 def count_bytes_per_element(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> float:
-    """Return the bytes sent per gradient element, including factors, scales, padding and vectors."""
-    bits = sum(chunk.message_bits for chunk in _plan_chunks(shapes, fmt, workers, on_cpu))
+    """Return the bytes that a quantized All-Reduce sends per gradient element.
+
+    This includes low-rank factors, scales, padding and one-dimensional parameters.
+    """
+    bits = sum(chunk.message_bits for chunk in _plan_gradient_chunks(shapes, fmt, workers, on_cpu))
     return bits / 8 / sum(map(math.prod, shapes))
 
 
@@ -179,7 +187,9 @@ def measure_quantizer_costs(
     barrier: Callable[[], object] = lambda: None,
     dtype: torch.dtype = torch.float32,
 ) -> dict[str, CompressionCost]:
-    """Time each quantizer on the model's largest chunk, and scale the result to all chunks.
+    """Measure the time to encode and decode all gradients, for each format of the quantized All-Reduce.
+
+    Only the largest chunk of gradients is timed, and the result is scaled to the whole model.
 
     Args:
         seconds: the approximate time budget.
@@ -189,7 +199,7 @@ def measure_quantizer_costs(
     for fmt in QUANTIZED:
         barrier()
         payload = count_bytes_per_element(shapes, fmt, workers, on_cpu) / dtype.itemsize
-        sizes = {p: math.prod(p.shape) for p in _plan_chunks(shapes, fmt, workers, on_cpu) if p.bits}
+        sizes = {p: math.prod(p.shape) for p in _plan_gradient_chunks(shapes, fmt, workers, on_cpu) if p.bits}
         codings[fmt] = CompressionCost(payload)
         if sizes:
             largest = max(sizes, key=sizes.__getitem__)
@@ -201,7 +211,10 @@ def measure_quantizer_costs(
 
 
 def _make_quantizer_workload(chunk: Chunk, device: torch.device) -> Workload:
-    """Return a workload that encodes and decodes a chunk, including the copies into and out of tiles."""
+    """Return a function that quantizes and dequantizes a chunk of gradients, and returns the seconds of each.
+
+    The times include copying the gradients in and out.
+    """
     bits = cast(int, chunk.bits)
     draw = torch.Generator(device).manual_seed(0)
     gradients = torch.randn(chunk.shape, generator=draw, device=device, dtype=torch.float32)

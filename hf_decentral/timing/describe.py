@@ -18,9 +18,9 @@ from hf_decentral.timing.measured import (
     EQUAL_LAYERS,
     CompressionCost,
     LinkEstimate,
+    LinkProbeResult,
     Measured,
     Piece,
-    ProbeResult,
     Shapes,
     Work,
 )
@@ -75,7 +75,7 @@ def fit_distribution(samples: Sequence[float]) -> str:
     near = [fitted for fitted in smooth if fitted[0] <= 1.035 / (root - 0.01 + 0.85 / root)]
     if near:
         return min(near, key=lambda fitted: round(fitted[0], 6))[1].text  # a tie goes to gaussian
-    return Distribution("empirical", _fit_quantiles(times)).text
+    return Distribution("empirical", _fit_empirical_quantiles(times)).text
 
 
 def _ks_distance(values: Vector) -> float:
@@ -86,8 +86,9 @@ def _ks_distance(values: Vector) -> float:
     return float(max((ranks[1:] - below).max(), (below - ranks[:-1]).max()))
 
 
-def _fit_quantiles(times: Vector) -> tuple[float, ...]:
-    """Return values at evenly spaced quantiles whose linear interpolation has the mean of the sorted times.
+def _fit_empirical_quantiles(times: Vector) -> tuple[float, ...]:
+    """Summarize sorted times by values at evenly spaced quantiles, keeping their mean when interpolated
+    linearly.
 
     Each is the mean of the quantile function with weights that fall linearly to the points beside it.
     """
@@ -109,14 +110,16 @@ def _fit_quantiles(times: Vector) -> tuple[float, ...]:
 
 def describe_cluster(
     steps: Sequence[StepSummary],
-    probed: ProbeResult,
+    probed: LinkProbeResult,
     costs: Sequence[CodecCosts] = (),
     *,
     model: str = "",
     about: Mapping[str, Any] | None = None,
     shapes: Shapes = (),
 ) -> Measured:
-    """Build a :class:`Measured` from raw measurements. It is pure, so all workers get the same result.
+    """Build the planner's cluster description from raw step times, link measurements and codec costs.
+
+    It is deterministic, so all workers get the same result.
 
     Args:
         steps: the step times of each worker, at least one step each.
@@ -129,39 +132,39 @@ def describe_cluster(
     times = [own.compute_seconds for own in steps]
     slow = find_slow_workers(times)
     normalized = [seconds / slow.get(worker, 1.0) for worker, own in enumerate(times) for seconds in own]
-    forward = estimate_forward_share(steps)
+    forward = estimate_forward_time_fraction(steps)
     cluster = replace(
         probed.cluster,
         compute=fit_distribution(normalized),
         slow=slow,
-        correlation=estimate_correlation(times),
+        correlation=estimate_compute_time_correlation(times),
     )
-    uncertainty = {"compute": estimate_uncertainty(times)}
+    uncertainty = {"compute": estimate_compute_time_uncertainty(times)}
     uncertainty |= {name: line.spread / 2 for name, line in get_link_estimates(probed).items()}
-    typical = _median_costs(costs) if costs else CodecCosts()
+    typical = _median_codec_costs(costs) if costs else CodecCosts()
     work = Work(
         parameter_bytes=steps[0].parameter_bytes,
         forward_share=forward,
         local_seconds=median(median(own.local_seconds) for own in steps),
         combine_seconds=typical.combine_seconds,
-        pieces=group_gradients(steps[0].ready, forward),
+        pieces=group_gradients_by_ready_time(steps[0].ready, forward),
         codings=typical.codings,
         gradient_codings=typical.gradient_codings,
         shapes=shapes,
     )
-    return Measured(
-        len(steps), cluster, work, model, uncertainty, {**_collect_details(probed, steps), **(about or {})}
-    )
+    metadata = {**_collect_measurement_metadata(probed, steps), **(about or {})}
+    return Measured(len(steps), cluster, work, model, uncertainty, metadata)
 
 
-def get_link_estimates(probed: ProbeResult) -> dict[str, LinkEstimate]:
+def get_link_estimates(probed: LinkProbeResult) -> dict[str, LinkEstimate]:
     """Return the measured links by kind: ``"link"`` between hosts, ``"inside"`` within a host."""
     both = {"link": probed.between, "inside": probed.inside}
     return {name: line for name, line in both.items() if line is not None}
 
 
 def find_slow_workers(times: Sequence[Sequence[float]]) -> dict[int, float]:
-    """Return the workers that are consistently slower or faster than the median one, with their ratios.
+    """Return the workers that are consistently slower or faster than the median worker, each with its compute
+    time relative to that worker's.
 
     Such a difference is not random: at a barrier all wait for the same worker in every step, and gossip gains
     nothing there.
@@ -183,7 +186,7 @@ def find_slow_workers(times: Sequence[Sequence[float]]) -> dict[int, float]:
     }
 
 
-def estimate_correlation(times: Sequence[Sequence[float]]) -> float:
+def estimate_compute_time_correlation(times: Sequence[Sequence[float]]) -> float:
     """Return the correlation of two workers' compute times in a step, or 0 if it is not significant.
 
     It is computed on normal scores, as in :class:`Cluster`, and averaged over all pairs.
@@ -200,8 +203,11 @@ def estimate_correlation(times: Sequence[Sequence[float]]) -> float:
     return min(1.0, middle) if middle > max(sure, _MIN_CORRELATION) else 0.0
 
 
-def estimate_uncertainty(times: Sequence[Sequence[float]]) -> float:
-    """Return the relative uncertainty of the mean time: half the interquartile range of block means."""
+def estimate_compute_time_uncertainty(times: Sequence[Sequence[float]]) -> float:
+    """Return the relative uncertainty of the mean compute time, from each worker's step times.
+
+    It is half the interquartile range of the means of consecutive blocks of steps.
+    """
     blocks = [
         float(block.mean()) / mean(own)
         for own in times
@@ -210,7 +216,7 @@ def estimate_uncertainty(times: Sequence[Sequence[float]]) -> float:
     return _interquartile_range(blocks) / 2
 
 
-def estimate_forward_share(steps: Sequence[StepSummary]) -> float:
+def estimate_forward_time_fraction(steps: Sequence[StepSummary]) -> float:
     """Return the forward pass's share of the compute time.
 
     If it was not timed, this is a third, or the share before the first gradient if that is less.
@@ -221,11 +227,13 @@ def estimate_forward_share(steps: Sequence[StepSummary]) -> float:
     return min([Work.forward_share, *(time for time, _ in steps[0].ready)])
 
 
-def group_gradients(ready: Sequence[tuple[float, int]], forward: float) -> tuple[Piece, ...]:
-    """Return the gradients in the order backward produces them, with small ones merged into groups.
+def group_gradients_by_ready_time(ready: Sequence[tuple[float, int]], forward: float) -> tuple[Piece, ...]:
+    """Merge gradients into groups in the order in which backward produces them.
+
+    Return, for each group, the fraction of backward after which it is ready and its fraction of the bytes.
 
     Args:
-        ready: see :attr:`Steps.ready`.
+        ready: see :attr:`StepSummary.ready`.
         forward: the forward pass's share of the compute time.
     """
     whole = sum(size for _, size in ready)
@@ -249,8 +257,8 @@ def _interquartile_range(values: Sequence[float]) -> float:
     return float(high - low)
 
 
-def _median_costs(costs: Sequence[CodecCosts]) -> CodecCosts:
-    """Return the median of each cost over the workers."""
+def _median_codec_costs(costs: Sequence[CodecCosts]) -> CodecCosts:
+    """Return the median over the workers of their times to encode, decode and average."""
     return CodecCosts(
         median(own.combine_seconds for own in costs),
         _median_compression_costs([own.codings for own in costs]),
@@ -269,7 +277,7 @@ def _median_compression_costs(codings: Sequence[Mapping[str, CompressionCost]]) 
     }
 
 
-def _collect_details(probed: ProbeResult, steps: Sequence[StepSummary]) -> dict[str, Any]:
+def _collect_measurement_metadata(probed: LinkProbeResult, steps: Sequence[StepSummary]) -> dict[str, Any]:
     tables = {name: [asdict(row) for row in line.rows] for name, line in get_link_estimates(probed).items()}
     if probed.reduced:
         tables["all-reduce"] = [asdict(row) for row in probed.reduced]

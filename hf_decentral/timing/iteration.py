@@ -19,7 +19,7 @@ import numpy as np
 from hf_decentral.errors import out_of_range
 from hf_decentral.timing.clock import Clock, Exchange
 from hf_decentral.timing.cluster import Cluster, Vector
-from hf_decentral.timing.links import Collectives, Links, RoundCosts
+from hf_decentral.timing.links import CollectiveCosts, Links, RoundCosts
 from hf_decentral.timing.measured import CompressionCost, Measured, Work
 from hf_decentral.topology.base import Topology
 
@@ -33,7 +33,7 @@ _HALF_BYTE = 0.5  # tolerance, since shares of the bytes are rounded
 
 @dataclass(frozen=True)
 class Method:
-    """A synchronization method, reduced to what determines its timing.
+    """The properties of a synchronization method (All-Reduce or gossip) that determine its step time.
 
     Attributes:
         topology: who averages with whom; None: an All-Reduce of the gradients.
@@ -53,7 +53,7 @@ class Method:
 
 
 @dataclass(frozen=True)
-class Timing:
+class StepTimeBreakdown:
     """The mean step time of a run, split into compute, communication and waiting for stragglers.
 
     Attributes:
@@ -93,7 +93,7 @@ class StepSimulation:
             self._buckets = split_buckets(self._buckets, method.bucket_bytes / work.parameter_bytes)
         self._all_reduce = self._clock.links.all_reduce_costs() if method.topology is None else None
         if method.owned and method.coding is not None:
-            self._all_reduce = quantized_all_reduce_costs(cluster, workers, method.coding.payload)
+            self._all_reduce = estimate_quantized_all_reduce_costs(cluster, workers, method.coding.payload)
         self.sent_bytes = 0.0
 
     def simulate_end_times(self, steps: int) -> Vector:
@@ -103,12 +103,12 @@ class StepSimulation:
         ends = np.zeros((steps + 1, self._workers))
         copies = 0.0
         for step in range(steps):
-            costs = self._round_costs(step - self._method.late_by)
+            costs = self._get_round_costs(step - self._method.late_by)
             copies += 0.0 if costs is None else costs.copies
             if self._method.order is None:
-                ends[step + 1] = self._simulate_gradient_step(step, ends[step], costs)
+                ends[step + 1] = self._simulate_gradient_averaging_step(step, ends[step], costs)
             else:
-                exchange = None if costs is None else self._build_exchange(costs)
+                exchange = None if costs is None else self._build_parameter_exchange(costs)
                 self._clock.advance(exchange, self._work.local_seconds)
                 ends[step + 1] = self._clock.times
         self.sent_bytes = copies * self._payload_bytes / steps
@@ -120,20 +120,22 @@ class StepSimulation:
         coding = self._method.coding
         return self._work.parameter_bytes * (1.0 if coding is None else coding.payload)
 
-    def _build_exchange(self, costs: RoundCosts) -> Exchange:
-        """Return the parameter exchange of a round with these link costs."""
+    def _build_parameter_exchange(self, costs: RoundCosts) -> Exchange:
+        """Return the transfer and averaging costs of one step's parameter exchange."""
         work, coding = self._work, self._method.coding
         phases = [[(costs, self._payload_bytes)]]
         chunks = max(1, round(work.parameter_bytes / self._method.bucket_bytes))
-        overhead = self._overhead_seconds(costs)
+        overhead = self._estimate_overhead_seconds(costs)
         if coding is None:
-            return Exchange(phases, 0.0, work.combine_seconds * costs.max_received, overhead, chunks)
+            return Exchange(phases, 0.0, work.combine_seconds * costs.max_messages_received, overhead, chunks)
         # One thread encodes, sends, waits for and decodes a bucket before it starts the next.
-        before = coding.before_seconds + (costs.max_received - 1) * coding.after_seconds
+        before = coding.before_seconds + (costs.max_messages_received - 1) * coding.after_seconds
         return Exchange(phases, before, coding.after_seconds, overhead, chunks, at_once=True)
 
-    def _simulate_gradient_step(self, step: int, begin: Vector, costs: RoundCosts | None) -> Vector:
-        """Return when each worker ends a step whose gradient buckets are sent during backward, ``[W]``."""
+    def _simulate_gradient_averaging_step(self, step: int, begin: Vector, costs: RoundCosts | None) -> Vector:
+        """Simulate a step that averages gradients during backward, and return each worker's end time,
+        ``[W]``.
+        """
         work, coding = self._work, self._method.coding
         computing = self._cluster.seconds(self._workers, step, self._seed)
         computed = begin + computing
@@ -146,11 +148,11 @@ class StepSimulation:
             encoded = np.maximum(computed - (1 - time) * backward, encoded) + share * before
             arrived = costs.arrival_times(np.maximum(encoded, arrived), share * self._payload_bytes)
             decoded = np.maximum(arrived, decoded) + share * after
-        end: Vector = np.maximum(computed, decoded) + self._overhead_seconds(costs)
+        end: Vector = np.maximum(computed, decoded) + self._estimate_overhead_seconds(costs)
         return end + work.combine_seconds + work.local_seconds
 
-    def _overhead_seconds(self, costs: RoundCosts) -> Vector:
-        """Return how much a round slows each worker's compute, ``[W]`` in seconds."""
+    def _estimate_overhead_seconds(self, costs: RoundCosts) -> Vector:
+        """Return the seconds by which one step's communication slows each worker's compute, ``[W]``."""
         work, share = self._work, self._payload_bytes / self._work.parameter_bytes
         if self._method.topology is None:
             return np.full(self._workers, work.allreduce_overhead_seconds * share)
@@ -160,8 +162,10 @@ class StepSimulation:
         overhead: Vector = share * seconds * costs.sent
         return overhead
 
-    def _round_costs(self, step: int) -> RoundCosts | None:
-        """Return the link costs of the round that begins in a step, or None if nothing is sent."""
+    def _get_round_costs(self, step: int) -> RoundCosts | None:
+        """Return the latencies and per-byte times of the transfers that start in ``step``, or None if there
+        are none.
+        """
         if self._workers == 1 or step < 0:
             return None
         if self._method.topology is None:
@@ -170,10 +174,12 @@ class StepSimulation:
         return None if round.idle else self._clock.links.round_costs(round, self._method.coding is not None)
 
 
-def quantized_all_reduce_costs(cluster: Cluster, workers: int, share: float) -> RoundCosts:
-    """Return the link costs of a quantized All-Reduce: shards go to their owners, and the sums return.
+def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: float) -> RoundCosts:
+    """Return the latency, per-byte time and traffic of a quantized All-Reduce on this cluster.
 
-    Hosts of equal size reduce exactly inside, before and after, and each worker exchanges only its part.
+    Each shard is sent to the worker that sums it, and the sums are sent back. If all hosts have equally many
+    workers, they reduce uncompressed inside the host, before and after, and each worker sends only its shard
+    across.
 
     Args:
         cluster: the links.
@@ -187,7 +193,7 @@ def quantized_all_reduce_costs(cluster: Cluster, workers: int, share: float) -> 
     exact = Links(replace(cluster, hosts=(0,) * inside), inside).all_reduce_costs()
     crossing = sizes.max() / inside  # workers that share a host's link, each with its whole payload
     direct = 2 * cluster.latency if workers > inside else 0.0  # to the owner and back, not around a ring
-    seconds = Collectives(
+    seconds = CollectiveCosts(
         np.arange(workers),
         np.zeros(1, dtype=np.int64),
         np.array([workers]),
@@ -199,7 +205,8 @@ def quantized_all_reduce_costs(cluster: Cluster, workers: int, share: float) -> 
 
 
 def plan_ddp_buckets(work: Work, size: float = DDP_BUCKET) -> list[tuple[float, float]]:
-    """Return DDP's buckets: for each, the share of backward at which it is full and its share of the bytes.
+    """Predict DDP's gradient buckets: for each, the fraction of backward after which it is full, and its
+    fraction of the bytes.
 
     A bucket closes with the gradient that fills it: the first at 1 MiB, the others at ``size``.
     """
@@ -213,16 +220,18 @@ def plan_ddp_buckets(work: Work, size: float = DDP_BUCKET) -> list[tuple[float, 
     return [*full, (work.pieces[-1][0], held)] if held > 0 else full
 
 
-def split_buckets(full: Sequence[tuple[float, float]], share: float) -> list[tuple[float, float]]:
-    """Split each bucket into equal chunks of about ``share`` of all bytes."""
+def split_buckets(buckets: Sequence[tuple[float, float]], share: float) -> list[tuple[float, float]]:
+    """Split each ``(ready time, fraction of the bytes)`` bucket into equal chunks of about ``share`` of all
+    bytes.
+    """
     chunks = []
-    for time, own in full:
+    for time, own in buckets:
         count = max(1, round(own / share))
         chunks += [(time, own / count)] * count
     return chunks
 
 
-def simulate_timing(measured: Measured, method: Method, steps: int = 96, seed: int = 0) -> Timing:
+def simulate_timing(measured: Measured, method: Method, steps: int = 96, seed: int = 0) -> StepTimeBreakdown:
     """Simulate a run, and return its mean step time split into compute, communication and stragglers.
 
     The first third of the steps is a warm-up, in which delays have not yet reached all workers.
@@ -245,13 +254,16 @@ def simulate_timing(measured: Measured, method: Method, steps: int = 96, seed: i
     wire = max(0.0, steady - slowest)
     stragglers = max(0.0, step - compute - wire)
     limit = "compute" if step <= 1.05 * compute else "wire" if wire >= stragglers else "stragglers"
-    return Timing(step, compute, wire, stragglers, sent_bytes, limit)
+    return StepTimeBreakdown(step, compute, wire, stragglers, sent_bytes, limit)
 
 
 def simulate_step_time(
     measured: Measured, method: Method, steps: int = 96, seed: int = 0
 ) -> tuple[float, float]:
-    """Return only the mean step time and the bytes sent per step; cheaper than :func:`simulate_timing`."""
+    """Simulate a run, and return its mean step time and the bytes that a worker sends per step.
+
+    This is cheaper than :func:`simulate_timing`, which also splits the time by cause.
+    """
     iteration = StepSimulation(measured.cluster, measured.work, method, measured.workers, seed)
     period = method.topology.period if method.topology is not None else 1
     if period is not None:  # at least three periods, so that two of them are counted

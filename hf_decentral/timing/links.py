@@ -32,8 +32,8 @@ RingAndTree = tuple[tuple[float, float], tuple[float, float]]
 _CACHE_SIZE = 64  # rounds; more than a topology's period
 
 
-class Messages(NamedTuple):
-    """The point-to-point messages of a round, grouped by receiver."""
+class MessageCosts(NamedTuple):
+    """The latency and per-byte time of each point-to-point message in a round, grouped by receiver."""
 
     senders: Indices  # of each message, `[E]`
     receivers: Indices  # of each message, `[E]`
@@ -43,8 +43,8 @@ class Messages(NamedTuple):
     per_byte: Vector  # seconds for each byte, `[E]`
 
 
-class Collectives(NamedTuple):
-    """The collectives of a round; in each, all members wait for each other."""
+class CollectiveCosts(NamedTuple):
+    """The members, latency and per-byte time of each collective in a round; members wait for each other."""
 
     members: Indices  # the workers of all groups, `[M]`
     starts: Indices  # the first worker of each group, `[G]`
@@ -53,32 +53,38 @@ class Collectives(NamedTuple):
     per_byte: Vector  # seconds for each byte of the parameters, `[G, 2]`
 
     def duration(self, size: float) -> Vector:
-        """Return each collective's seconds for ``size`` bytes, on the faster of ring and tree, ``[G]``."""
+        """Return the seconds that each collective takes for ``size`` bytes, by the faster of the ring and
+        tree algorithms.
+        """
         fastest: Vector = (self.latency + size * self.per_byte).min(axis=1)
         return fastest
 
 
 @dataclass(frozen=True)
 class RoundCosts:
-    """The traffic of one round, and the time it takes on the links."""
+    """The traffic of one round of communication, and the latency and per-byte time of its transfers."""
 
     sent: Vector  # what each worker sends, in multiples of the payload, `[W]`
-    messages: Messages  # point-to-point transfers
-    groups: Collectives  # transfers by collectives
+    messages: MessageCosts  # point-to-point transfers
+    groups: CollectiveCosts  # transfers by collectives
 
     @cached_property
     def copies(self) -> float:
-        """The mean number of payload copies that a worker sends."""
+        """The bytes that a worker sends on average, as a multiple of the size of one full message."""
         return float(self.sent.mean())
 
     @cached_property
-    def max_received(self) -> int:
+    def max_messages_received(self) -> int:
         """The most messages that any worker receives; the result of a collective counts as one."""
         counts = np.diff(np.append(self.messages.starts, len(self.messages.senders)))
         return int(max(counts.max(initial=0), min(1, len(self.groups.starts))))
 
     def arrival_times(self, ready: Vector, payload_bytes: float) -> Vector:
-        """Return when each worker has received everything, ``[W]``; minus infinity if it receives nothing."""
+        """Return the time at which each worker has received all its messages of this round, ``[W]`` in
+        seconds.
+
+        ``ready`` is when each worker can start. One that receives nothing gets minus infinity.
+        """
         arrived = np.full_like(ready, -np.inf)
         m, g = self.messages, self.groups
         if len(m.targets):
@@ -116,72 +122,78 @@ class Links:
             return self._cluster.inside_latency + payload_bytes * self._inside
         return self._cluster.latency + payload_bytes * self._between / self._cluster.alone
 
-    def round_costs(self, round: Round, coded: bool = False) -> RoundCosts:
-        """Return the link costs of a round.
+    def round_costs(self, round: Round, encoded: bool = False) -> RoundCosts:
+        """Return the traffic, latencies and per-byte times of the transfers in one round of a topology.
 
         Args:
-            coded: the payloads are encoded, so they go as messages: a collective cannot sum them.
+            encoded: the payloads are encoded, so they go as messages: a collective cannot sum them.
         """
         # Cache by id: hashing the weights of a thousand workers takes longer than simulating a step. The
         # cache keeps the round alive, so that its id is not reused.
-        key = id(round), coded
+        key = id(round), encoded
         if key not in self._known:
             if len(self._known) == _CACHE_SIZE:
                 self._known.clear()
-            shards = self._shards.get(round.key, {}) if self._shards and not coded else {}
-            self._known[key] = round, self._compute_costs(round, coded, shards)
+            shards = self._shards.get(round.key, {}) if self._shards and not encoded else {}
+            self._known[key] = round, self._compute_round_costs(round, encoded, shards)
         return self._known[key][1]
 
     def all_reduce_costs(self) -> RoundCosts:
-        """Return the link costs of one all-reduce over all workers."""
+        """Return the traffic, latency and per-byte time of one all-reduce over all workers."""
         ranks = range(len(self._host))
         copies = np.full(len(ranks), 2 * (len(ranks) - 1) / len(ranks))
-        messages = self._build_messages([() for _ in ranks])
-        return RoundCosts(copies, messages, _build_collectives([(ranks, self._ring_and_tree_costs(ranks))]))
+        messages = self._build_message_costs([() for _ in ranks])
+        return RoundCosts(
+            copies, messages, _build_collective_costs([(ranks, self._estimate_ring_and_tree_costs(ranks))])
+        )
 
-    def _compute_costs(self, round: Round, coded: bool, shards: Mapping[int, Shards]) -> RoundCosts:
+    def _compute_round_costs(self, round: Round, encoded: bool, shards: Mapping[int, Shards]) -> RoundCosts:
         whole = [
             group
-            for group in (() if coded else round.groups or ())
+            for group in (() if encoded else round.groups or ())
             if len(group) > 2 and group[0] not in shards
         ]
         together = {worker for group in whole for worker in group} | shards.keys()
         rows = [() if i in together else round.senders(i) for i in range(round.workers)]
-        crossing = self._count_crossing_groups(whole)
-        collectives = [(group, self._ring_and_tree_costs(group, crossing)) for group in whole]
+        crossing = self._count_cross_host_groups(whole)
+        collectives = [(group, self._estimate_ring_and_tree_costs(group, crossing)) for group in whole]
         pairs = {frozenset(part.inside + part.across): part for part in shards.values()}
         collectives += [
-            (part.inside + part.across, (self._sharded_costs(part),) * 2) for part in pairs.values()
+            (part.inside + part.across, (self._estimate_sharded_exchange_costs(part),) * 2)
+            for part in pairs.values()
         ]
         return RoundCosts(
-            np.array(count_sent(round, coded, shards)),
-            self._build_messages(rows),
-            _build_collectives(collectives),
+            np.array(count_sent(round, encoded, shards)),
+            self._build_message_costs(rows),
+            _build_collective_costs(collectives),
         )
 
-    def _build_messages(self, rows: Sequence[Sequence[int]]) -> Messages:
-        counts = np.array([len(row) for row in rows], dtype=np.int64)
+    def _build_message_costs(self, senders_by_worker: Sequence[Sequence[int]]) -> MessageCosts:
+        counts = np.array([len(row) for row in senders_by_worker], dtype=np.int64)
         targets = np.flatnonzero(counts)
-        senders = np.array([j for row in rows for j in row], dtype=np.int64)
-        receivers = np.repeat(np.arange(len(rows)), counts)
+        senders = np.array([j for row in senders_by_worker for j in row], dtype=np.int64)
+        receivers = np.repeat(np.arange(len(senders_by_worker)), counts)
         starts = (np.cumsum(counts) - counts)[targets]
         out_of, into = self._host[senders], self._host[receivers]
         crosses = out_of != into
-        own, shared = _count_sharing(senders, receivers, crosses), _count_sharing(out_of, into, crosses)
+        own, shared = (
+            _count_messages_sharing_link(senders, receivers, crosses),
+            _count_messages_sharing_link(out_of, into, crosses),
+        )
         # A link that several workers share runs at the rate measured for all of them together.
         between = np.maximum(
             self._apply_contention(own) / self._cluster.alone, np.where(shared > own, shared, 0)
         )
-        inside = self._apply_contention(_count_sharing(senders, receivers, ~crosses))
+        inside = self._apply_contention(_count_messages_sharing_link(senders, receivers, ~crosses))
         latency = np.where(crosses, self._cluster.latency, self._cluster.inside_latency)
         per_byte = np.where(crosses, between * self._between, inside * self._inside)
-        return Messages(senders, receivers, starts, targets, latency, per_byte)
+        return MessageCosts(senders, receivers, starts, targets, latency, per_byte)
 
     def _apply_contention(self, sharing: Indices) -> Vector:
         return np.where(sharing > 1, self._cluster.contention, 1.0) * sharing
 
-    def _count_crossing_groups(self, groups: Sequence[Sequence[int]]) -> Indices:
-        """Return, for each host, how many of the groups use its network link."""
+    def _count_cross_host_groups(self, groups: Sequence[Sequence[int]]) -> Indices:
+        """Return, for each host, how many of the worker groups have members both on it and on other hosts."""
         passing = np.zeros(int(self._host.max()) + 1, dtype=np.int64)
         for group in groups:
             hosts = np.unique(self._host[list(group)])
@@ -189,7 +201,9 @@ class Links:
                 passing[hosts] += 1
         return passing
 
-    def _ring_and_tree_costs(self, group: Sequence[int], crossing: Indices | None = None) -> RingAndTree:
+    def _estimate_ring_and_tree_costs(
+        self, group: Sequence[int], crossing: Indices | None = None
+    ) -> RingAndTree:
         """Return an all-reduce's latency and seconds per byte, on a ring and on a tree.
 
         The slowest link sets the pace of the ring. The tree is NCCL's double binary tree over the hosts
@@ -211,18 +225,23 @@ class Links:
         ring = phases * max(latencies, default=0.0), phases * bytes_alone / len(group)
         return ring, (2 * (chain * c.inside_latency + levels * c.latency), 2 * bytes_alone)
 
-    def _sharded_costs(self, shards: Shards) -> tuple[float, float]:
-        """Return the latency and seconds per byte of a sharded exchange.
+    def _estimate_sharded_exchange_costs(self, shards: Shards) -> tuple[float, float]:
+        """Return the latency and seconds per byte of averaging in which each worker of a host sends only one
+        shard to the other host.
 
-        It is a reduce-scatter and an all-gather inside the host; each worker sends only its shard across.
+        Inside the host, a reduce-scatter comes before and an all-gather after.
         """
         size, c = len(shards.inside), self._cluster
         latency, per_byte = 2 * (size - 1) * c.inside_latency, 2 * (size - 1) / size * self._inside
         return (latency + c.latency, per_byte + self._between) if shards.across else (latency, per_byte)
 
 
-def _count_sharing(senders: Indices, receivers: Indices, counted: NDArray[np.bool_]) -> Indices:
-    """Return, for each message, how many ``counted`` messages share the busier of its two ends, ``[E]``."""
+def _count_messages_sharing_link(senders: Indices, receivers: Indices, counted: NDArray[np.bool_]) -> Indices:
+    """Return, for each message, how many messages compete for its sender's or receiver's link, whichever is
+    busier.
+
+    Only messages selected by the mask ``counted`` compete.
+    """
     if not len(senders):
         return senders
     ends = int(max(senders.max(), receivers.max())) + 1
@@ -231,8 +250,8 @@ def _count_sharing(senders: Indices, receivers: Indices, counted: NDArray[np.boo
     return np.maximum(sends[senders], receives[receivers])
 
 
-def _build_collectives(collectives: Sequence[tuple[Sequence[int], RingAndTree]]) -> Collectives:
+def _build_collective_costs(collectives: Sequence[tuple[Sequence[int], RingAndTree]]) -> CollectiveCosts:
     sizes = np.array([len(group) for group, _ in collectives], dtype=np.int64)
     ways = np.array([way for _, way in collectives], dtype=np.float64).reshape(len(collectives), 2, 2)
     members = np.array([worker for group, _ in collectives for worker in group], dtype=np.int64)
-    return Collectives(members, np.cumsum(sizes) - sizes, sizes, ways[:, :, 0], ways[:, :, 1])
+    return CollectiveCosts(members, np.cumsum(sizes) - sizes, sizes, ways[:, :, 0], ways[:, :, 1])

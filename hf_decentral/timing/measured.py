@@ -48,13 +48,13 @@ class MessageTiming:
 
     @property
     def spread(self) -> float:
-        """The interquartile range, relative to the median."""
+        """The interquartile range of the repeated transfer times, relative to their median."""
         return (self.high - self.low) / self.seconds
 
 
 @dataclass(frozen=True)
 class LinkEstimate:
-    """The measured rate and latency of one kind of link, with all such links loaded at once."""
+    """The measured rate and latency of the links between hosts, or inside hosts, when all are busy."""
 
     bits_per_second: float  # of the slowest link; per direction, unless the links are half duplex
     latency: float  # seconds of an empty message
@@ -63,17 +63,17 @@ class LinkEstimate:
     rows: tuple[MessageTiming, ...]  # by size
 
 
-def summarize_repeats(size: int, seconds: Sequence[float]) -> MessageTiming:
+def summarize_message_timings(size: int, seconds: Sequence[float]) -> MessageTiming:
     """Return the quartiles of the repeated timings of one message size."""
     low, middle, high = np.quantile(seconds, (0.25, 0.5, 0.75))
     return MessageTiming(size, float(middle), float(low), float(high), len(seconds))
 
 
-def estimate_link(rows: Sequence[MessageTiming], rates: Sequence[float]) -> LinkEstimate:
+def fit_link_estimate(timings: Sequence[MessageTiming], host_rates: Sequence[float]) -> LinkEstimate:
     """Fit a rate and a latency to message timings. Uses the lower quartiles, since noise only adds time."""
-    latency, per_byte = fit_latency_and_rate([row.bytes for row in rows], [row.low for row in rows])
-    spread = max(row.spread for row in rows[-2:])
-    return LinkEstimate(8 / per_byte, latency, spread, tuple(rates), tuple(rows))
+    latency, per_byte = fit_latency_and_rate([row.bytes for row in timings], [row.low for row in timings])
+    spread = max(row.spread for row in timings[-2:])
+    return LinkEstimate(8 / per_byte, latency, spread, tuple(host_rates), tuple(timings))
 
 
 def fit_latency_and_rate(sizes: Sequence[float], seconds: Sequence[float]) -> tuple[float, float]:
@@ -92,8 +92,11 @@ def fit_latency_and_rate(sizes: Sequence[float], seconds: Sequence[float]) -> tu
 
 
 @dataclass(frozen=True)
-class ProbeResult:
-    """The measured links of a run. Fields without a comment are those of :class:`Cluster`."""
+class LinkProbeResult:
+    """The measured speeds of the links between and inside hosts, and of an all-reduce over them.
+
+    Fields without a comment mean the same as in :class:`Cluster`.
+    """
 
     hosts: tuple[int, ...]  # the host of each worker
     # The links between hosts, used by all workers of a host; None: there is one host.
@@ -119,15 +122,16 @@ class ProbeResult:
         )
 
 
-def estimate_collective_factor(cluster: Cluster, workers: int, rows: Sequence[MessageTiming]) -> float:
-    """Return the measured time of all-reduces divided by the calculated one, both without latency.
+def estimate_all_reduce_slowdown(cluster: Cluster, workers: int, timings: Sequence[MessageTiming]) -> float:
+    """Return how many times longer the measured all-reduces took than the link rates predict, ignoring
+    latency.
 
     Args:
         cluster: the links, with ``collective=1``.
     """
     groups = Links(cluster, workers).all_reduce_costs().groups
     ratios, heavy = [], []
-    for row in rows:
+    for row in timings:
         way = int(np.argmin(groups.latency[0] + row.bytes * groups.per_byte[0]))  # ring or tree
         latency, bytes_alone = float(groups.latency[0, way]), row.bytes * float(groups.per_byte[0, way])
         ratios.append(max(_MIN_FACTOR, (row.seconds - latency) / bytes_alone) if bytes_alone else 1.0)
@@ -150,13 +154,13 @@ class CompressionCost:
                 raise out_of_range(name, value, "a finite number, 0 or more", "calibrate again")
 
     def scaled(self, factor: float) -> CompressionCost:
-        """Return the cost for ``factor`` times as many parameters."""
+        """Return a copy with the encoding and decoding times of a model ``factor`` times as large."""
         return CompressionCost(self.payload, factor * self.before_seconds, factor * self.after_seconds)
 
 
 @dataclass(frozen=True)
 class Work:
-    """The model's size, and a worker's costs per step apart from forward and backward.
+    """The model's size, and a worker's time per step for the optimizer, averaging, compression and overheads.
 
     An overhead is how much longer real steps took than calculated, per copy of the parameters sent:
     communication competes with compute for processors and memory, and transfers sometimes stall.
@@ -182,7 +186,7 @@ class Work:
         if not 0 <= self.forward_share < 1:
             advice = "a third is usual: backward takes twice as long"
             raise out_of_range("forward_share", self.forward_share, "0 or more, and below 1", advice)
-        for name, value in self._time_fields.items():
+        for name, value in self._durations_by_field.items():
             if not 0 <= value < math.inf:
                 raise out_of_range(name, value, "seconds, 0 or more", "use 0 to ignore this cost")
         shares = [share for _, share in self.pieces]
@@ -197,9 +201,9 @@ class Work:
             raise out_of_range("shapes", self.shapes, expected, "omit it to assume a transformer")
 
     def scaled(self, factor: float) -> Work:
-        """Return the size and costs for ``factor`` times as many parameters."""
+        """Return a copy for a model ``factor`` times as large, with its bytes and all times scaled."""
         codings = {name: coding.scaled(factor) for name, coding in self.codings.items()}
-        seconds: dict[str, Any] = {name: factor * value for name, value in self._time_fields.items()}
+        seconds: dict[str, Any] = {name: factor * value for name, value in self._durations_by_field.items()}
         return replace(
             self,
             parameter_bytes=factor * self.parameter_bytes,
@@ -210,7 +214,7 @@ class Work:
         )
 
     @property
-    def _time_fields(self) -> dict[str, float]:
+    def _durations_by_field(self) -> dict[str, float]:
         names = [part.name for part in fields(self) if part.name.endswith("_seconds")]
         return {name: getattr(self, name) for name in names}
 
@@ -277,29 +281,31 @@ def read_cluster_file(path: Path) -> Measured:
     try:
         content = read_config(path)
     except ValueError as error:
-        raise _invalid_file_error(str(path), str(error)) from error
-    return from_file_content(content, str(path))
+        raise _invalid_cluster_file_error(str(path), str(error)) from error
+    return deserialize_cluster(content, str(path))
 
 
-def from_file_content(content: Any, path: str) -> Measured:
+def deserialize_cluster(content: Any, path: str) -> Measured:
     """Build a :class:`Measured` from the parsed JSON of a cluster file; ``path`` is only for messages."""
     if not isinstance(content, dict) or content.get("version") != VERSION:
-        raise _invalid_file_error(path, f"it has no version {VERSION}")
+        raise _invalid_cluster_file_error(path, f"it has no version {VERSION}")
     try:
-        measured = _build_from_json(**{name: value for name, value in content.items() if name != "version"})
+        measured = _build_cluster_from_json(
+            **{name: value for name, value in content.items() if name != "version"}
+        )
     except SettingsError as error:
-        raise _invalid_file_error(path, str(error)) from error
+        raise _invalid_cluster_file_error(path, str(error)) from error
     except (TypeError, ValueError, KeyError, AttributeError) as error:
-        raise _invalid_file_error(path, f"{type(error).__name__}: {error}") from error
-    _check_missing(content, measured, path)
+        raise _invalid_cluster_file_error(path, f"{type(error).__name__}: {error}") from error
+    _check_missing_fields(content, measured, path)
     return measured
 
 
-def _check_missing(content: dict[str, Any], measured: Measured, path: str) -> None:
-    """Refuse a file without a compute time or link rate, and warn of other fields that take defaults."""
+def _check_missing_fields(content: dict[str, Any], measured: Measured, path: str) -> None:
+    """Raise if a cluster file lacks the compute time or link rate, and warn of other missing fields."""
     given = {RENAMED_KEYS.get(name, name) for name in (*content["cluster"], *content["work"])}
     if required := [name for name in _REQUIRED if name not in given]:
-        raise _invalid_file_error(path, f'"cluster" has no {" and no ".join(map(repr, required))}')
+        raise _invalid_cluster_file_error(path, f'"cluster" has no {" and no ".join(map(repr, required))}')
     assumed = [
         f"{name}={value}"
         for part in (measured.cluster, measured.work)
@@ -320,8 +326,12 @@ RENAMED_KEYS = {
 """The current name of each key that files of version 0.1 spell differently."""
 
 
-def _build_from_json(workers: int, cluster: dict[str, Any], work: dict[str, Any], **others: Any) -> Measured:
-    """Convert parsed JSON into the dataclasses, translating the keys of older files."""
+def _build_cluster_from_json(
+    workers: int, cluster: dict[str, Any], work: dict[str, Any], **others: Any
+) -> Measured:
+    """Build a :class:`Measured` from the sections of a parsed cluster file, translating the keys of older
+    files.
+    """
     cluster, work = (
         {RENAMED_KEYS.get(name, name): value for name, value in fields.items()} for fields in (cluster, work)
     )
@@ -341,7 +351,7 @@ def _build_from_json(workers: int, cluster: dict[str, Any], work: dict[str, Any]
     )
 
 
-def _invalid_file_error(path: str, problem: str) -> SettingsError:
+def _invalid_cluster_file_error(path: str, problem: str) -> SettingsError:
     return SettingsError(
         f"{path} cannot be read as a cluster: {problem}",
         "expected the JSON file that hf-decentral calibrate writes",

@@ -35,8 +35,8 @@ def describe_cluster(measured: Measured) -> str:
     return (f"{measured.model}: " if measured.model else "") + ", ".join(parts)
 
 
-def select_rows(plan: PlanResult) -> list[Prediction]:
-    """Select the rows to print: the recommendation, All-Reduce, and the best of each other topology."""
+def select_rows_to_print(plan: PlanResult) -> list[Prediction]:
+    """Select the predictions to print: the recommendation, All-Reduce, and each other topology's best."""
     from hf_decentral.timing.planning import pick_best
 
     always = [(plan.recommendation.topology, plan.recommendation.codec), ("allreduce", "plain")]
@@ -48,24 +48,28 @@ def select_rows(plan: PlanResult) -> list[Prediction]:
     return sorted((rows + first)[:MAX_ROWS], key=lambda row: row.same_loss_seconds)
 
 
-def list_notes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
-    """Return the lines below the table: warnings, omitted configurations and notes."""
-    from hf_decentral.timing.planning import format_title
+def list_table_footnotes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
+    """Return the lines printed below the plan's table: warnings, omitted configurations and notes."""
+    from hf_decentral.timing.planning import format_method_name
 
-    rows = select_rows(plan)
+    rows = select_rows_to_print(plan)
     hidden = len(plan.rows) - len(rows)
     return [
-        *_suggest_int4(plan),
-        *_describe_break_even(plan),
-        *(f"{format_title(row)}: {row.mark}" for row in rows if row.mark),
+        *_suggest_int4_all_reduce(plan),
+        *_describe_gossip_break_even(plan),
+        *(f"{format_method_name(row)}: {row.mark}" for row in rows if row.mark),
         *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
         *(f"note: {note}" for note in notes),
         *([f"note: {hidden} more configurations are in the file of --json"] if hidden else []),
     ]
 
 
-def _suggest_int4(plan: PlanResult) -> list[str]:
-    """Suggest int4 All-Reduce if the recommendation needs more steps, a ratio that varies by model."""
+def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
+    """Return a hint to try int4 All-Reduce first if the recommended configuration needs more steps to the
+    same loss.
+
+    How many more steps it needs varies by model.
+    """
     rows, advice = {(row.topology, row.codec): row for row in plan.rows}, plan.recommendation
     safe = rows.get(("allreduce", "int4"))
     ratio = rows[advice.topology, advice.codec].steps_to_same_loss
@@ -77,8 +81,11 @@ def _suggest_int4(plan: PlanResult) -> list[str]:
     ]
 
 
-def _describe_break_even(plan: PlanResult) -> list[str]:
-    """State the step ratio up to which gossip is recommended, and the source of the default ratio."""
+def _describe_gossip_break_even(plan: PlanResult) -> list[str]:
+    """Return a note on how many times All-Reduce's steps gossip may need and still be recommended.
+
+    The note also says where the default for that ratio was measured.
+    """
     from hf_decentral.timing.prices import GOSSIP, MEASURED_ON, STEP_RATIOS
 
     if plan.gossip_break_even is not None:
@@ -103,15 +110,16 @@ def plot_scaling(measured: Measured, points: Sequence[ScalingPoint], path: Path)
     Raises:
         SettingsError: matplotlib is not installed, or the file cannot be written.
     """
-    from hf_decentral.timing.planning import format_title
+    from hf_decentral.timing.planning import format_method_name
 
     figure = pictures.figure(10, 4.5)
     left, right = figure.subplots(1, 2)
     labels = {
-        f"{point.topology}+{point.codec}".removesuffix("+plain"): format_title(point) for point in points
+        f"{point.topology}+{point.codec}".removesuffix("+plain"): format_method_name(point)
+        for point in points
     }
     for number, (method, colour) in enumerate(pictures.assign_colours(labels).items()):
-        own = [point for point in points if format_title(point) == labels[method]]
+        own = [point for point in points if format_method_name(point) == labels[method]]
         workers = [point.workers for point in own]
         style = {"marker": "osv^D<>"[number % 7], "markersize": 4, "color": colour, "label": labels[method]}
         left.plot(workers, [1e3 * point.step_seconds for point in own], **style)

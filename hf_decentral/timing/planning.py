@@ -17,7 +17,12 @@ from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, describe_format, f
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import missing_flag_error, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
-from hf_decentral.timing.assumed import MAX_WORKERS, check_equal_hosts, count_workers_per_host, with_layout
+from hf_decentral.timing.assumed import (
+    MAX_WORKERS,
+    check_equal_host_sizes,
+    count_workers_per_host,
+    resize_cluster,
+)
 from hf_decentral.timing.candidates import Candidate, list_candidates
 from hf_decentral.timing.measured import Measured
 from hf_decentral.timing.predict import (
@@ -51,7 +56,9 @@ class Recommendation:
 
 
 def pick_best(rows: Sequence[Prediction]) -> Prediction:
-    """Return the row that reaches the loss soonest. Rows with a warning count only if all have one.
+    """Return the predicted configuration that reaches All-Reduce's loss in the least time.
+
+    Configurations that are likely to train badly are considered only if all are.
 
     Ties go to All-Reduce, then to no compression, then to faster mixing, then to fewer bytes. A
     gradient-only format wins only if formats with more bits are slower.
@@ -67,8 +74,8 @@ def pick_best(rows: Sequence[Prediction]) -> Prediction:
     return min((row for row in good if row.same_loss_seconds <= limit), key=preference)
 
 
-def format_title(row: Prediction | ScalingPoint | Recommendation) -> str:
-    """Return a readable name such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
+def format_method_name(row: Prediction | ScalingPoint | Recommendation) -> str:
+    """Return a configuration's readable name, such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
     if row.topology == ALLREDUCE:
         return describe_format(row.codec)
     return row.topology if row.codec == PLAIN else f"{row.topology} with {row.codec}"
@@ -136,7 +143,7 @@ def plan(
     rows = predict_candidates(
         measured, compared, steps=steps, global_batch=global_batch, price=price, prices=own
     )
-    bounds = _make_bounds_lookup(measured, compared)
+    bounds = _make_step_time_bounds_lookup(measured, compared)
     return Plan(
         sorted(rows, key=lambda row: row.same_loss_seconds),
         _make_recommendation(measured, rows, bounds),
@@ -154,7 +161,9 @@ def choose(
     delay: int | None = None,
     allreduce: bool = False,
 ) -> Recommendation:
-    """Return the configuration that reaches the loss soonest, for ``topology="auto"``. It is deterministic.
+    """Return the topology and averaging method predicted to reach All-Reduce's loss in the least time.
+
+    ``topology="auto"`` uses this. It is deterministic.
 
     Args:
         measured: the cluster.
@@ -187,11 +196,12 @@ def choose(
     )
     first = pick_best(among + reduced)
     if not allreduce and first.topology == ALLREDUCE:
-        why += f". {format_title(first)} is better here: launch with {format_launch_flags(first)} next time"
-    return _recommend(row, why)
+        flags = format_launch_flags(first)
+        why += f". {format_method_name(first)} is better here: launch with {flags} next time"
+    return _to_recommendation(row, why)
 
 
-def _recommend(row: Prediction, why: str) -> Recommendation:
+def _to_recommendation(row: Prediction, why: str) -> Recommendation:
     return Recommendation(row.topology, row.codec, why, row.speedup_over_allreduce)
 
 
@@ -202,8 +212,11 @@ def _format_step_time(row: Prediction) -> str:
 _BoundsLookup = Callable[[int], list[float]]
 
 
-def _make_bounds_lookup(measured: Measured, compared: Sequence[Candidate]) -> _BoundsLookup:
-    """Return a function from a candidate's index to its step times at the four corners of the uncertainty."""
+def _make_step_time_bounds_lookup(measured: Measured, compared: Sequence[Candidate]) -> _BoundsLookup:
+    """Return a cached function that gives the range of a candidate's step time, by its index in ``compared``.
+
+    It returns four step times: compute and transfers each at the low and the high end of their uncertainty.
+    """
     clusters = [shift_by_uncertainty(measured, compute, wire) for compute in (-1, 1) for wire in (-1, 1)]
     return cache(lambda index: [predict_step_time(cluster, compared[index]) for cluster in clusters])
 
@@ -211,7 +224,10 @@ def _make_bounds_lookup(measured: Measured, compared: Sequence[Candidate]) -> _B
 def _find_gossip_break_even(
     measured: Measured, rows: Sequence[Prediction], bounds: _BoundsLookup, prices: Mapping[str, float]
 ) -> float | None:
-    """Return the highest step ratio of gossip, to two decimals, at which gossip is recommended."""
+    """Return how many times All-Reduce's steps gossip may need for the same loss and still be recommended.
+
+    The ratio has two decimals; it is None if no ratio of 1 or more changes the recommendation.
+    """
 
     def keeps_all_reduce(percent: int) -> bool:
         tried = {**prices, GOSSIP: percent / 100}
@@ -228,11 +244,16 @@ def _find_gossip_break_even(
 def _make_recommendation(
     measured: Measured, rows: Sequence[Prediction], bounds: _BoundsLookup
 ) -> Recommendation:
-    """Recommend All-Reduce, plain or quantized, or gossip; a change must win despite the uncertainty."""
+    """Choose between plain All-Reduce, quantized All-Reduce and gossip, and explain the choice.
+
+    An alternative to plain All-Reduce must be faster even at the worst end of the measurements' uncertainty.
+    """
     baseline, *others = rows
     if measured.workers == 1:
-        return _recommend(baseline, "one worker has nobody to average with: train without this package")
-    reason, passed_over = _explain_no_gain(others), ""
+        return _to_recommendation(
+            baseline, "one worker has nobody to average with: train without this package"
+        )
+    reason, passed_over = _explain_why_all_reduce_wins(others), ""
     reduced = [row for row in rows if row.topology == ALLREDUCE]
     chain = [pick_best(rows), pick_best(reduced)]  # each must beat the next one, whatever the uncertainty
     if chain[-1].codec in GRADIENT_ONLY:
@@ -244,34 +265,35 @@ def _make_recommendation(
         if worst >= 1:
             more = "" if ratio == 1 else f", and {row.steps_to_same_loss:.3g} times as many steps"
             if kept is not baseline:
-                more += f". {format_title(kept)} would be {kept.speedup_over_allreduce:.2f} times as fast"
-            return _recommend(
+                name = format_method_name(kept)
+                more += f". {name} would be {kept.speedup_over_allreduce:.2f} times as fast"
+            return _to_recommendation(
                 row,
-                f"{format_title(row)} ({format_launch_flags(row)}) "
+                f"{format_method_name(row)} ({format_launch_flags(row)}) "
                 f"reaches the same loss {speedup:.2f} times as fast as All-Reduce: {_format_step_time(row)} "
                 f"a step instead of {_format_step_time(baseline)}{more}{passed_over}",
             )
         reason = (
-            f"{format_title(row)} should gain {100 * (speedup - 1):.0f} % to the same loss, but these "
+            f"{format_method_name(row)} should gain {100 * (speedup - 1):.0f} % to the same loss, but these "
             f"figures are so uncertain that it may also lose {100 * (1 - worst):.0f} %; calibrate to find out"
         )
         passed_over += (
-            f". {format_title(row)} may be faster ({speedup:.2f} times), but within the uncertainty of these "
-            f"figures it may also be slower than {format_title(kept)}"
+            f". {format_method_name(row)} may be faster ({speedup:.2f} times), but within the uncertainty "
+            f"of these figures it may also be slower than {format_method_name(kept)}"
         )
-    return _recommend(baseline, f"stay with All-Reduce ({format_launch_flags(baseline)}): {reason}")
+    return _to_recommendation(baseline, f"stay with All-Reduce ({format_launch_flags(baseline)}): {reason}")
 
 
-def _explain_no_gain(others: Sequence[Prediction]) -> str:
-    """Return why no other configuration is worth switching to."""
+def _explain_why_all_reduce_wins(others: Sequence[Prediction]) -> str:
+    """Return a sentence on why none of the other configurations is worth leaving plain All-Reduce for."""
     if not others:
         return "there is nothing else to compare it with"
     row = min(others, key=lambda row: (bool(row.mark), row.same_loss_seconds))
     if row.mark:
-        return f"every alternative is likely to train badly (the best, {format_title(row)}: {row.mark})"
+        return f"every alternative is likely to train badly (the best, {format_method_name(row)}: {row.mark})"
     percent = 100 * (row.speedup_over_allreduce - 1)
     gain = f"gains only {percent:.0f} %" if percent >= 0.5 else "gains nothing"
-    return f"the best other configuration, {format_title(row)}, {gain}"
+    return f"the best other configuration, {format_method_name(row)}, {gain}"
 
 
 SCALING_TOPOLOGIES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
@@ -322,7 +344,7 @@ def predict_scaling(
     alone = measured.cluster.distribution.mean + measured.work.local_seconds
     points, hosts = [], 1
     while hosts * sizes[0] <= most:
-        grown = with_layout(measured, hosts, sizes[0])
+        grown = resize_cluster(measured, hosts, sizes[0])
         compared, _ = list_candidates(grown, topologies or SCALING_TOPOLOGIES, averagings or (PLAIN,))
         if topologies is averagings is None and hosts > 1:
             compared[1:1] = [Candidate(ALLREDUCE, name) for name in _SCALING_FORMATS]
@@ -364,7 +386,9 @@ _DEFAULT_PRECISION_LINE = "mixed_precision: 'no'         # or 'bf16', 'fp16': as
 
 
 def format_launch_command(measured: Measured, file: Path) -> str:
-    """Return the command that trains with a :func:`format_launch_file`, and what the user must fill in."""
+    """Return the ``accelerate launch`` command for the config file ``file``, with a note on any placeholders
+    in it.
+    """
     command, hosts = (
         f"accelerate launch --config_file {shlex.quote(str(file))}",
         len(count_workers_per_host(measured)),
@@ -384,7 +408,7 @@ def format_launch_file(measured: Measured, advice: Recommendation) -> str:
         SettingsError: hosts have unequal numbers of workers.
     """
     sizes = count_workers_per_host(measured)
-    check_equal_hosts(sizes)
+    check_equal_host_sizes(sizes)
     several, known = len(sizes) > 1, measured.about.get("mixed_precision")
     settings = {"topology": f"'{advice.topology}'" if "(" in advice.topology else advice.topology}
     if advice.codec != PLAIN:
@@ -394,7 +418,7 @@ def format_launch_file(measured: Measured, advice: Recommendation) -> str:
         settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"
     text = _LAUNCH_TEMPLATE.format(
         machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
-        advice=format_title(advice),
+        advice=format_method_name(advice),
         why="\n".join(
             wrap(advice.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
         ),

@@ -23,7 +23,14 @@ from hf_decentral.timing.candidates import (
     measure_payload,
 )
 from hf_decentral.timing.codec_costs import BUCKET_BYTES
-from hf_decentral.timing.iteration import DDP_BUCKET, MIB, Method, Timing, simulate_step_time, simulate_timing
+from hf_decentral.timing.iteration import (
+    DDP_BUCKET,
+    MIB,
+    Method,
+    StepTimeBreakdown,
+    simulate_step_time,
+    simulate_timing,
+)
 from hf_decentral.timing.measured import CompressionCost, Measured
 from hf_decentral.timing.prices import get_step_ratio
 from hf_decentral.topology.base import Topology
@@ -47,7 +54,7 @@ _CHECK_EVERY, _STEADY_GROWTH = 16, 0.002  # the drift is steady if it grows less
 
 
 @dataclass(frozen=True)
-class Prediction(Timing):
+class Prediction(StepTimeBreakdown):
     """The predicted step time, speedup, cost and mixing rate of one configuration.
 
     Attributes:
@@ -59,8 +66,8 @@ class Prediction(Timing):
         throughput: samples per second, or steps per second if the batch size is unknown.
         hours: the duration of the run.
         cost: the cost of the run, in the currency of ``price``.
-        rounds_to_consensus: see :attr:`Mixing.rounds`.
-        spectral_gap: see :attr:`Mixing.gap`.
+        rounds_to_consensus: see :attr:`MixingRate.rounds`.
+        spectral_gap: see :attr:`MixingRate.gap`.
         mark: a warning that it is likely to train badly, or empty.
         steps_to_same_loss: the steps it needs for All-Reduce's loss, relative to All-Reduce.
         hours_to_same_loss: the time to the loss that All-Reduce has at the end of the run.
@@ -84,7 +91,7 @@ class Prediction(Timing):
 
     @property
     def same_loss_seconds(self) -> float:
-        """The time it needs to make the progress of one All-Reduce step."""
+        """The seconds that this configuration needs to lower the loss as much as one All-Reduce step does."""
         return self.step_seconds * self.steps_to_same_loss
 
 
@@ -98,10 +105,9 @@ def predict_candidates(
     price: float | None = None,
     prices: Mapping[str, float] | None = None,
 ) -> list[Prediction]:
-    """Return a prediction for each candidate, all simulated with the same compute times.
+    """Predict each configuration's step time on the cluster, simulating all with the same compute times.
 
     Args:
-        measured: the cluster.
         candidates: the first must be plain All-Reduce, the baseline of the speedups.
         interval: also compute ``low`` and ``high``, which is slower; otherwise both equal the step time.
         steps: the length of the run.
@@ -112,13 +118,13 @@ def predict_candidates(
     rows: list[Prediction] = []
     bounds = [shift_by_uncertainty(measured, sign, sign) for sign in (-1, 1) if interval]
     for candidate in candidates:
-        method = build_method(measured, candidate)
-        times = simulate_timing(_with_sent_bytes(measured, candidate), method, _choose_step_count(measured))
+        method, scaled = build_method(measured, candidate), _scale_to_sent_bytes(measured, candidate)
+        times = simulate_timing(scaled, method, _choose_steps_to_simulate(measured))
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
         step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
         hours = None if steps is None else steps * step / 3600
         ratio = get_step_ratio(candidate.topology, candidate.averaging, prices)
-        mixes, problem = _assess_mixing(measured, candidate)
+        mixes, problem = _assess_mixing_rate(measured, candidate)
         row = Prediction(
             **vars(times),
             topology=candidate.topology,
@@ -140,13 +146,15 @@ def predict_candidates(
     return rows
 
 
-def _assess_mixing(measured: Measured, candidate: Candidate) -> tuple[Mixing, str]:
-    """Return a candidate's mixing rate, and a warning if it is likely to train badly."""
+def _assess_mixing_rate(measured: Measured, candidate: Candidate) -> tuple[MixingRate, str]:
+    """Return how fast a configuration brings the workers' parameters together, and a warning if that is too
+    slow.
+    """
     if candidate.rounds is None:  # All-Reduce keeps the workers identical
-        return Mixing(0, 1.0), ""
+        return MixingRate(0, 1.0), ""
     plain = candidate.averaging == PLAIN
     left = 0.0 if plain else measure_payload(candidate.averaging, get_parameter_dtype(measured)).remaining
-    return compute_mixing(candidate.rounds, measured.hosts), explain_poor_mixing(
+    return compute_mixing_rate(candidate.rounds, measured.hosts), explain_poor_mixing(
         candidate.rounds, measured.hosts, left
     )
 
@@ -154,12 +162,15 @@ def _assess_mixing(measured: Measured, candidate: Candidate) -> tuple[Mixing, st
 def predict_step_time(measured: Measured, candidate: Candidate) -> float:
     """Return a candidate's predicted step time in seconds."""
     return simulate_step_time(
-        _with_sent_bytes(measured, candidate), build_method(measured, candidate), _choose_step_count(measured)
+        _scale_to_sent_bytes(measured, candidate),
+        build_method(measured, candidate),
+        _choose_steps_to_simulate(measured),
     )[0]
 
 
 def shift_by_uncertainty(measured: Measured, compute: float, wire: float) -> Measured:
-    """Return the cluster with its compute and transfer times moved to a bound of their uncertainty.
+    """Return a best-case or worst-case cluster: compute and transfer times moved by their measurement
+    uncertainty.
 
     Args:
         measured: the cluster.
@@ -173,15 +184,17 @@ def shift_by_uncertainty(measured: Measured, compute: float, wire: float) -> Mea
     )
 
 
-def _choose_step_count(measured: Measured) -> int:
-    """Return how many steps to simulate; larger runs need fewer."""
+def _choose_steps_to_simulate(measured: Measured) -> int:
+    """Return how many steps to simulate for a prediction: the more workers, the fewer steps."""
     return next((steps for workers, steps in _STEPS_BY_WORKERS if measured.workers <= workers), _MIN_STEPS)
 
 
 def build_method(measured: Measured, candidate: Candidate) -> Method:
-    """Convert a candidate into the :class:`Method` that the step simulation takes."""
+    """Return what the step simulation needs to know of a configuration: topology, compression cost and bucket
+    size.
+    """
     if candidate.rounds is None and candidate.averaging in QUANTIZED:
-        return _build_quantized_method(measured, candidate.averaging)
+        return _build_quantized_all_reduce_method(measured, candidate.averaging)
     plain = candidate.averaging == PLAIN
     cost = None if plain else estimate_averaging_cost(measured, candidate.averaging)
     if candidate.rounds is None:
@@ -190,8 +203,11 @@ def build_method(measured: Measured, candidate: Candidate) -> Method:
     return Method(candidate.rounds, cost, size, candidate.order, candidate.late_by)
 
 
-def _build_quantized_method(measured: Measured, fmt: str) -> Method:
-    """Return the method for a quantized All-Reduce; the workers of equal hosts share the encoding."""
+def _build_quantized_all_reduce_method(measured: Measured, fmt: str) -> Method:
+    """Describe a quantized All-Reduce for the step simulation.
+
+    If all hosts have equally many workers, the workers of a host share the work of encoding.
+    """
     once, sizes = estimate_quantizer_cost(measured, fmt), count_workers_per_host(measured)
     inside = sizes[0] if len(set(sizes)) == 1 else 1
     # A worker decodes all sums, and the other hosts' gradients for its own shard.
@@ -203,7 +219,7 @@ def _build_quantized_method(measured: Measured, fmt: str) -> Method:
 
 
 def _build_ddp_method(measured: Measured) -> Method:
-    """Return the method for plain DDP, with 1 MiB buckets if those beat the default."""
+    """Describe plain DDP for the step simulation, with 1 MiB buckets if those are faster than the default."""
     even = replace(measured.cluster, compute=f"{measured.cluster.distribution.mean:.12g}", correlation=0.0)
     methods = Method(), Method(bucket_bytes=MIB)
     usual, small = (
@@ -212,8 +228,12 @@ def _build_ddp_method(measured: Measured) -> Method:
     return methods[usual > _MIN_BUCKET_GAIN * small]
 
 
-def _with_sent_bytes(measured: Measured, candidate: Candidate) -> Measured:
-    """Return the cluster with the bytes scaled up, for a method that sends extra vectors or a wider dtype."""
+def _scale_to_sent_bytes(measured: Measured, candidate: Candidate) -> Measured:
+    """Return the cluster description with the model's size scaled to the bytes that a configuration really
+    sends.
+
+    The two differ for methods that send extra vectors or a wider dtype.
+    """
     if candidate.averaging == PLAIN:
         share = (
             1.0
@@ -243,7 +263,7 @@ def get_upcast_factor(topology: Topology, dtype: torch.dtype) -> float:
     return 1.0 + fmean(summed or [False])
 
 
-class Mixing(NamedTuple):
+class MixingRate(NamedTuple):
     """The rate at which a topology shrinks the differences between workers.
 
     Attributes:
@@ -257,24 +277,29 @@ class Mixing(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def compute_mixing(topology: Topology, hosts: tuple[int, ...]) -> Mixing:
-    """Return a topology's mixing rate. ``hosts`` only tells equally named topologies apart in the cache."""
+def compute_mixing_rate(topology: Topology, hosts: tuple[int, ...]) -> MixingRate:
+    """Return how fast a topology brings the workers' parameters to consensus.
+
+    ``hosts`` is only a cache key, which tells equally named topologies apart.
+    """
     run, period = measure_mixing(topology, _CONSENSUS_FACTOR), topology.period
     if run.exact_after is not None:
-        return Mixing(run.rounds, 1.0)
+        return MixingRate(run.rounds, 1.0)
     if period is None:
-        return Mixing(run.rounds, None)
+        return MixingRate(run.rounds, None)
     if topology.workers > _MAX_EIGENVALUE_WORKERS:
-        return Mixing(run.rounds, None if run.rounds is None else 1 - _CONSENSUS_FACTOR ** (-1 / run.rounds))
+        return MixingRate(
+            run.rounds, None if run.rounds is None else 1 - _CONSENSUS_FACTOR ** (-1 / run.rounds)
+        )
     product = topology(0).matrix()
     for step in range(1, period):
         product = topology(step).matrix() @ product
     second = spectral_radius(product - 1 / topology.workers)
-    return Mixing(run.rounds, max(0.0, float(1 - second ** (1 / period))))
+    return MixingRate(run.rounds, max(0.0, float(1 - second ** (1 / period))))
 
 
 @lru_cache(maxsize=1024)
-def estimate_drift(topology: Topology, hosts: tuple[int, ...], left: float = 0.0) -> float:
+def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], remaining: float = 0.0) -> float:
     """Return how far workers drift apart, in units of the difference between their updates in one step.
 
     Where unequal data make updates differ by ``d`` in every step, differences follow ``D <- M D + d`` with
@@ -286,7 +311,7 @@ def estimate_drift(topology: Topology, hosts: tuple[int, ...], left: float = 0.0
     Args:
         topology: who averages with whom.
         hosts: only tells equally named topologies apart in the cache.
-        left: the share of a difference that survives a compressed exchange.
+        remaining: the share of a difference that survives a compressed exchange.
     """
     workers = topology.workers
     own = (
@@ -304,7 +329,7 @@ def estimate_drift(topology: Topology, hosts: tuple[int, ...], left: float = 0.0
     block = period * -(-_CHECK_EVERY // period)
     for step in range(max(_MAX_STEPS * min(period, _MAX_PERIOD), 2 * block)):
         averaged = average(step % period if topology.period else step)(differences)
-        differences = (1 - left) * averaged + left * differences + own
+        differences = (1 - remaining) * averaged + remaining * differences + own
         longest = max(longest, float(np.linalg.norm(differences)) / begin)
         if (step + 1) % block == 0:
             if longest <= (1 + _STEADY_GROWTH) * before or longest > _CUTOFF_FACTOR * MAX_DRIFT:
@@ -313,17 +338,20 @@ def estimate_drift(topology: Topology, hosts: tuple[int, ...], left: float = 0.0
     return longest
 
 
-def explain_poor_mixing(topology: Topology, hosts: tuple[int, ...], left: float = 0.0) -> str:
-    """Return why a configuration is likely to train badly, or an empty string if it is not.
+def explain_poor_mixing(topology: Topology, hosts: tuple[int, ...], remaining: float = 0.0) -> str:
+    """Return a warning if the workers' parameters would drift too far apart to train well, else an empty
+    string.
 
-    The limit is a drift (:func:`estimate_drift`) of :data:`MAX_DRIFT`. Momentum with the usual ``beta = 0.9``
-    averages over ``1 / (1 - beta) = 10`` steps, so a worker's update already differs from the mean by up to
-    ten steps' worth.
+    The limit is a drift (:func:`estimate_worker_drift`) of :data:`MAX_DRIFT`. Momentum with the usual
+    ``beta = 0.9`` averages over ``1 / (1 - beta) = 10`` steps, so a worker's update already differs from the
+    mean by up to ten steps' worth.
     """
-    drift = estimate_drift(topology, hosts)
+    drift = estimate_worker_drift(topology, hosts)
     if drift > MAX_DRIFT:
         return f"mixes slowly: workers differ {drift:.0f} times as much as after one step"
-    lossy = estimate_drift(topology, hosts, left) if left else drift
+    lossy = estimate_worker_drift(topology, hosts, remaining) if remaining else drift
     if lossy > MAX_DRIFT:
-        return f"lossy: {left:.0%} of a difference survives a round, workers drift {lossy:.0f} steps apart"
+        return (
+            f"lossy: {remaining:.0%} of a difference survives a round, workers drift {lossy:.0f} steps apart"
+        )
     return ""

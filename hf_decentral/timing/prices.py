@@ -54,7 +54,8 @@ def get_step_ratio(topology: str, averaging: str, prices: Mapping[str, float] | 
 
 
 def validate_step_ratios(prices: Mapping[str, Any]) -> dict[str, float]:
-    """Check the user's step ratios, and return them with the whitespace removed from their names.
+    """Check the user's ratios of steps needed (relative to All-Reduce), and return them with whitespace
+    removed from the configuration names.
 
     Raises:
         SettingsError: an unknown topology or averaging method, or a ratio that is not a positive number.
@@ -76,7 +77,7 @@ def validate_step_ratios(prices: Mapping[str, Any]) -> dict[str, float]:
 
 
 def read_step_ratios(path: Path) -> dict[str, float]:
-    """Read and validate the user's step ratios from a YAML or JSON file.
+    """Read from a YAML or JSON file how many steps each configuration needs, relative to All-Reduce.
 
     Raises:
         SettingsError: the file is unreadable or invalid.

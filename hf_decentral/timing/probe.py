@@ -22,11 +22,11 @@ from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.links import Links
 from hf_decentral.timing.measured import (
     LinkEstimate,
+    LinkProbeResult,
     MessageTiming,
-    ProbeResult,
-    estimate_collective_factor,
-    estimate_link,
-    summarize_repeats,
+    estimate_all_reduce_slowdown,
+    fit_link_estimate,
+    summarize_message_timings,
 )
 from hf_decentral.topology.base import group_by_host
 from hf_decentral.transport.lost import StatusNotes, describe_cause, is_connection_error
@@ -56,73 +56,84 @@ Transfer = Callable[[int], bool]
 """Transfers the given number of bytes, and returns whether this worker's time is meaningful."""
 
 
-class Peers(NamedTuple):
+class ExchangePeers(NamedTuple):
     """The workers that one worker sends to and receives from in an exchange."""
 
     to: tuple[int, ...]
     sources: tuple[int, ...]
 
 
-Pattern = dict[int, Peers]
+Pattern = dict[int, ExchangePeers]
 """The peers of each worker that takes part in an exchange."""
 
 
-def make_pairwise_patterns(members: Sequence[int]) -> list[Pattern]:
-    """Return pairwise exchanges in which each member meets two others, so that a slow member stands out."""
+def plan_pairwise_exchanges(members: Sequence[int]) -> list[Pattern]:
+    """Return rounds of pairwise test transfers, each as the peers of every worker.
+
+    Each worker meets two others, so that a slow one stands out.
+    """
     count = len(members)
     turns = 0 if count < 2 else 1 if count == 2 else 2 + count % 2
     rotated = [[*members[k:], *members[:k]] for k in range(turns)]
     return [
-        _merge_patterns(({a: Peers((b,), (b,)), b: Peers((a,), (a,))}) for a, b in _pair_up(turn))
+        _merge_peer_assignments(
+            ({a: ExchangePeers((b,), (b,)), b: ExchangePeers((a,), (a,))})
+            for a, b in _pair_adjacent_workers(turn)
+        )
         for turn in rotated
     ]
 
 
-def make_one_way_pattern(members: Sequence[int]) -> Pattern:
-    """Return a pattern in which the first worker of each pair sends and the second only receives."""
-    return _merge_patterns({a: Peers((b,), ()), b: Peers((), (a,))} for a, b in _pair_up(members))
+def plan_one_way_transfers(members: Sequence[int]) -> Pattern:
+    """Return each worker's peers for a test transfer in which one worker of each pair only sends."""
+    return _merge_peer_assignments(
+        {a: ExchangePeers((b,), ()), b: ExchangePeers((), (a,))} for a, b in _pair_adjacent_workers(members)
+    )
 
 
-def get_first_workers(hosts: Sequence[int]) -> list[int]:
+def get_first_worker_per_host(hosts: Sequence[int]) -> list[int]:
     """Return the first worker of each host."""
     return [group[0] for group in group_by_host(len(hosts), hosts)]
 
 
-def make_intra_host_patterns(hosts: Sequence[int]) -> list[Pattern]:
-    """Return pairwise exchanges that run inside all hosts at once."""
+def plan_intra_host_exchanges(hosts: Sequence[int]) -> list[Pattern]:
+    """Return rounds of test transfers between pairs of workers on the same host, on all hosts at once."""
     turns = zip_longest(
-        *(make_pairwise_patterns(group) for group in group_by_host(len(hosts), hosts)), fillvalue={}
+        *(plan_pairwise_exchanges(group) for group in group_by_host(len(hosts), hosts)), fillvalue={}
     )
-    return [_merge_patterns(patterns) for patterns in turns]
+    return [_merge_peer_assignments(patterns) for patterns in turns]
 
 
-def make_cross_host_pattern(hosts: Sequence[int]) -> Pattern:
-    """Return a pattern in which every worker exchanges with a worker of another host."""
+def plan_cross_host_exchange(hosts: Sequence[int]) -> Pattern:
+    """Return each worker's peer for a test transfer in which all exchange with a worker of another host."""
     groups = group_by_host(len(hosts), hosts)
     ranks = [[group[k] for group in groups if k < len(group)] for k in range(max(map(len, groups)))]
-    return _merge_patterns(make_pairwise_patterns(members)[0] for members in ranks if len(members) > 1)
+    return _merge_peer_assignments(
+        plan_pairwise_exchanges(members)[0] for members in ranks if len(members) > 1
+    )
 
 
-def make_fanout_pattern(hosts: Sequence[int]) -> Pattern:
-    """Return a pattern in which workers exchange with two peers at once; empty if there are too few.
+def plan_two_peer_exchange(hosts: Sequence[int]) -> Pattern:
+    """Return each worker's peers for a test transfer with two peers at once; empty if there are too few
+    workers.
 
     With three or more hosts it uses the first worker of each; otherwise the workers inside each host.
     """
     groups = group_by_host(len(hosts), hosts)
     pattern: Pattern = {}
-    for ring in [get_first_workers(hosts)] if len(groups) > 2 else groups:
+    for ring in [get_first_worker_per_host(hosts)] if len(groups) > 2 else groups:
         for k, worker in enumerate(ring if len(ring) > 2 else ()):
             both = ring[k - 1], ring[(k + 1) % len(ring)]
-            pattern[worker] = Peers(both, both)
+            pattern[worker] = ExchangePeers(both, both)
     return pattern
 
 
-def _pair_up(members: Sequence[int]) -> Iterable[tuple[int, int]]:
+def _pair_adjacent_workers(members: Sequence[int]) -> Iterable[tuple[int, int]]:
     return zip(members[::2], members[1::2], strict=False)
 
 
-def _merge_patterns(patterns: Iterable[Pattern]) -> Pattern:
-    """Merge patterns over disjoint workers into one."""
+def _merge_peer_assignments(patterns: Iterable[Pattern]) -> Pattern:
+    """Merge several mappings from worker to peers into one; no worker may appear in two."""
     return {worker: part for pattern in patterns for worker, part in pattern.items()}
 
 
@@ -144,7 +155,8 @@ class TransferTimer:
         self.elapsed = 0.0
 
     def time_transfer(self, action: Callable[[], bool], repeats: int, together: bool = False) -> Times:
-        """Run ``action`` repeatedly on all workers, and return every worker's seconds, ``[W, R]``.
+        """Time the transfer ``action`` on all workers, and return the seconds as ``[workers, repeats]``.
+        Collective.
 
         Args:
             action: does the transfer, and returns whether this worker's time is meaningful.
@@ -166,7 +178,9 @@ class TransferTimer:
         return times[:, :-1]
 
     def exchange(self, pattern: Pattern, size: int) -> bool:
-        """Exchange ``size`` bytes with the peers. Receives are posted first, so both directions overlap.
+        """Send ``size`` bytes to this worker's peers in ``pattern``, and receive as many from them.
+
+        Receives are posted first, so both directions overlap.
 
         Returns:
             Whether this worker received anything: a sender cannot tell when its message arrived.
@@ -207,7 +221,7 @@ def probe_links(
     seconds: float,
     device: torch.device = _CPU,
     progress: Progress = lambda what: None,
-) -> ProbeResult:
+) -> LinkProbeResult:
     """Measure the links between and inside hosts under full two-way load, and an all-reduce. Collective.
 
     Nothing else may use the links meanwhile.
@@ -223,7 +237,7 @@ def probe_links(
         PeerLost: a worker did not answer.
     """
     if len(hosts) == 1:
-        return ProbeResult(tuple(hosts))
+        return LinkProbeResult(tuple(hosts))
     if len(hosts) != dist.get_world_size():
         expected = f"{dist.get_world_size()} entries, one per worker"
         raise out_of_range("hosts", list(hosts), expected, "give the host of each worker")
@@ -237,58 +251,66 @@ class LinkProbe:
 
     def __init__(self, hosts: Sequence[int], timer: TransferTimer, largest: int, progress: Progress) -> None:
         self._hosts, self._timer, self._largest, self._progress = tuple(hosts), timer, largest, progress
-        self._firsts = get_first_workers(hosts)
-        self._between, self._inside = make_pairwise_patterns(self._firsts), make_intra_host_patterns(hosts)
+        self._firsts = get_first_worker_per_host(hosts)
+        self._between, self._inside = plan_pairwise_exchanges(self._firsts), plan_intra_host_exchanges(hosts)
 
-    def run(self, seconds: float) -> ProbeResult:
+    def run(self, seconds: float) -> LinkProbeResult:
         """Measure all links in about ``seconds``. Collective."""
         self._timer.barrier()
         # Open all connections: the first message between two workers may take seconds.
         for pattern in (
             *self._between,
             *self._inside,
-            make_cross_host_pattern(self._hosts),
-            make_fanout_pattern(self._hosts),
+            plan_cross_host_exchange(self._hosts),
+            plan_two_peer_exchange(self._hosts),
         ):
             self._timer.time_transfer(partial(self._timer.exchange, pattern, _SMALLEST_BYTES), 1)
         several = bool(self._between and self._inside)
         across = self._measure_link(self._between, seconds * (0.3 if several else 0.5), "links between hosts")
         within = self._measure_link(self._inside, seconds * (0.1 if several else 0.5), "links inside hosts")
         half = across is not None and self._is_half_duplex(across, seconds * 0.1)
-        contention = self._measure_contention(across if len(self._firsts) > 2 else within, seconds * 0.1)
-        alone = 1.0 if across is None else self._measure_single_worker_share(across, seconds * 0.1)
+        contention = self._measure_link_contention(across if len(self._firsts) > 2 else within, seconds * 0.1)
+        alone = 1.0 if across is None else self._measure_single_worker_rate_fraction(across, seconds * 0.1)
         if half:  # a direction that has the link for itself is twice as fast
-            across, within = _scale_rate(across, 2), _scale_rate(within, 2)
-        across, backend = _scale_rate(across, 1 / alone), self._timer.backend
-        links = ProbeResult(
+            across, within = _scale_link_rate(across, 2), _scale_link_rate(within, 2)
+        across, backend = _scale_link_rate(across, 1 / alone), self._timer.backend
+        links = LinkProbeResult(
             self._hosts, across, within, half, contention=contention, alone=alone, backend=backend
         )
         rows = self._time_all_reduces(links.cluster, seconds * 0.3)
         return replace(
-            links, collective=estimate_collective_factor(links.cluster, len(self._hosts), rows), reduced=rows
+            links,
+            collective=estimate_all_reduce_slowdown(links.cluster, len(self._hosts), rows),
+            reduced=rows,
         )
 
-    def _measure_link(self, patterns: Sequence[Pattern], seconds: float, what: str) -> LinkEstimate | None:
-        """Measure the rate and latency of one kind of link; return None if there are no patterns."""
+    def _measure_link(self, patterns: Sequence[Pattern], seconds: float, label: str) -> LinkEstimate | None:
+        """Time test transfers of several sizes between the given peers, and return the link's rate and
+        latency.
+
+        Return None if ``patterns`` is empty.
+        """
         if not patterns:
             return None
         actions = [partial(self._timer.exchange, pattern) for pattern in patterns]
         once = float(self._timer.time_transfer(partial(actions[0], MIN_RATE_BYTES), 1).max())
         fits = MIN_RATE_BYTES * seconds / once / _TARGET_REPEATS / len(actions)
         ascending = choose_message_sizes(
-            self._clamp_size(fits / 2)
+            self._clamp_message_size(fits / 2)
         )  # all sizes sum to about twice the largest
-        rows, latest = self._time_sizes(actions, ascending, seconds, what)
-        return estimate_link(rows, self._compute_host_rates(latest, ascending[-1]))
+        rows, latest = self._time_message_sizes(actions, ascending, seconds, label)
+        return fit_link_estimate(rows, self._compute_host_rates(latest, ascending[-1]))
 
-    def _clamp_size(self, size: float) -> int:
-        """Clamp ``size`` to the range allowed for the largest message."""
+    def _clamp_message_size(self, size: float) -> int:
+        """Clamp a test message's size: large enough to show a link's rate, and no larger than the buffer."""
         return int(min(max(size, MIN_RATE_BYTES), self._largest))
 
-    def _time_sizes(
-        self, actions: Sequence[Transfer], sizes: Sequence[int], seconds: float, what: str
+    def _time_message_sizes(
+        self, actions: Sequence[Transfer], sizes: Sequence[int], seconds: float, label: str
     ) -> tuple[list[MessageTiming], list[Times]]:
-        """Time all sizes in rotation, so that a disturbance cannot spoil all repeats of one size.
+        """Time transfers of each message size repeatedly, for about ``seconds``.
+
+        The sizes take turns, so that a disturbance cannot spoil all repeats of one size.
 
         Returns:
             The slowest worker's timing for each size, and each action's raw times for the last size.
@@ -299,63 +321,70 @@ class LinkProbe:
             for parts, size in zip(repeats, sizes, strict=True):
                 for times, action in zip(parts, actions, strict=True):
                     times.append(self._timer.time_transfer(partial(action, size), 1))
-                self._progress(what)
+                self._progress(label)
             took = self._timer.elapsed - began
             if repeat >= MIN_REPEATS and took + took / repeat > seconds:
                 break
         whole = [[np.concatenate(times, axis=1) for times in parts] for parts in repeats]
         rows = [
-            summarize_repeats(size, np.concatenate([times.max(axis=0) for times in parts]).tolist())
+            summarize_message_timings(size, np.concatenate([times.max(axis=0) for times in parts]).tolist())
             for parts, size in zip(whole, sizes, strict=True)
         ]
         return rows, whole[-1]
 
-    def _is_half_duplex(self, both: LinkEstimate, seconds: float) -> bool:
-        """Return whether one direction between hosts takes about half as long as both."""
-        at = _pick_largest_size(both, seconds)
-        alone = self._time_pattern(make_one_way_pattern(self._firsts), at, seconds, "one way")
-        return both.latency + _transfer_seconds(both, at) >= _HALF_DUPLEX_RATIO * alone
+    def _is_half_duplex(self, two_way: LinkEstimate, seconds: float) -> bool:
+        """Return whether the links between hosts are half duplex: a one-way transfer takes about half as long
+        as a two-way one.
+        """
+        at = _pick_largest_size_within_budget(two_way, seconds)
+        alone = self._time_exchange(plan_one_way_transfers(self._firsts), at, seconds, "one way")
+        return two_way.latency + _seconds_without_latency(two_way, at) >= _HALF_DUPLEX_RATIO * alone
 
-    def _measure_contention(self, one: LinkEstimate | None, seconds: float) -> float:
-        """Return the time of two concurrent messages per worker, divided by twice the time of one."""
-        pattern = make_fanout_pattern(self._hosts)
-        if one is None or not pattern:
+    def _measure_link_contention(self, link: LinkEstimate | None, seconds: float) -> float:
+        """Measure how much concurrent messages slow each other down: 1 if two take twice as long as one."""
+        pattern = plan_two_peer_exchange(self._hosts)
+        if link is None or not pattern:
             return 1.0
-        at = _pick_largest_size(one, seconds / 2)
-        both = self._time_pattern(pattern, at, seconds / 2, "two at once")
+        at = _pick_largest_size_within_budget(link, seconds / 2)
+        both = self._time_exchange(pattern, at, seconds / 2, "two at once")
         return max(
-            0.5, (both - one.latency) / (2 * _transfer_seconds(one, at))
+            0.5, (both - link.latency) / (2 * _seconds_without_latency(link, at))
         )  # two are never faster than one
 
-    def _measure_single_worker_share(self, one: LinkEstimate, seconds: float) -> float:
-        """Return one worker's rate between hosts, relative to that of all its host's workers together."""
-        pattern = make_cross_host_pattern(self._hosts)
+    def _measure_single_worker_rate_fraction(self, link: LinkEstimate, seconds: float) -> float:
+        """Measure the fraction of a host's network rate that one of its workers reaches on its own."""
+        pattern = plan_cross_host_exchange(self._hosts)
         most = max(len(pattern.keys() & group) for group in group_by_host(len(self._hosts), self._hosts))
         if most == 1:
             return 1.0
-        at = _pick_largest_size(one, seconds / most)
-        took = self._time_pattern(pattern, at, seconds / most, "all workers between hosts")
-        return max(1 / most, (took - one.latency) / (most * _transfer_seconds(one, at)))
+        at = _pick_largest_size_within_budget(link, seconds / most)
+        took = self._time_exchange(pattern, at, seconds / most, "all workers between hosts")
+        return max(1 / most, (took - link.latency) / (most * _seconds_without_latency(link, at)))
 
-    def _time_pattern(self, pattern: Pattern, at: MessageTiming, seconds: float, what: str) -> float:
-        """Return the median seconds of a few exchanges, each started at a barrier."""
-        repeats = int(min(max(seconds / at.seconds, 1), _TARGET_REPEATS))
+    def _time_exchange(self, pattern: Pattern, timing: MessageTiming, seconds: float, label: str) -> float:
+        """Return the median seconds of a few test transfers between the given peers, each started at a
+        barrier.
+        """
+        repeats = int(min(max(seconds / timing.seconds, 1), _TARGET_REPEATS))
         times = self._timer.time_transfer(
-            partial(self._timer.exchange, pattern, at.bytes), repeats, together=True
+            partial(self._timer.exchange, pattern, timing.bytes), repeats, together=True
         )
-        self._progress(what)
+        self._progress(label)
         return float(np.median(times.max(axis=0)))
 
     def _time_all_reduces(self, links: Cluster, seconds: float) -> tuple[MessageTiming, ...]:
         """Time all-reduces of three sizes, as large as the time budget allows."""
         took = Links(links, len(self._hosts)).all_reduce_costs().groups
         fits = MIN_RATE_BYTES * seconds / float(took.duration(MIN_RATE_BYTES)[0]) / _TARGET_REPEATS
-        largest = self._clamp_size(fits / 2)
+        largest = self._clamp_message_size(fits / 2)
         ascending = [largest // 16, largest // 4, largest]
-        return tuple(self._time_sizes([self._timer.all_reduce], ascending, seconds, "all-reduce")[0])
+        return tuple(self._time_message_sizes([self._timer.all_reduce], ascending, seconds, "all-reduce")[0])
 
     def _compute_host_rates(self, times: Sequence[Times], size: int) -> tuple[float, ...]:
-        """Return each host's rate in bits per second: that of its slowest worker with its fastest partner."""
+        """Return each host's link rate in bits per second, from the times of messages of ``size`` bytes.
+
+        Each worker counts with its fastest partner, and each host with its slowest worker.
+        """
         middles = np.stack([np.median(own, axis=1) for own in times])
         fastest = np.where(middles > 0, middles, np.inf).min(axis=0)  # 0: it took no part
         rates = [8 * size / own for own in fastest]
@@ -366,29 +395,35 @@ class LinkProbe:
 
 
 def choose_message_sizes(largest: int) -> list[int]:
-    """Return ascending message sizes up to ``largest``. The last four double, and determine the rate."""
+    """Return the ascending message sizes at which a link is timed, up to ``largest`` bytes.
+
+    Each of the last four is twice the one before; the link's rate is fitted to them.
+    """
     last = [largest // 8, largest // 4, largest // 2, largest]
     first = [_SMALLEST_BYTES * 4**k for k in range(_SIZES)]
     return [size for size in first if size < last[0] / 2] + last
 
 
-def _pick_largest_size(one: LinkEstimate, seconds: float) -> MessageTiming:
-    """Return the largest size that can be repeated in ``seconds``, else the smallest that shows a rate."""
-    large = [row for row in one.rows if row.bytes >= MIN_RATE_BYTES]
+def _pick_largest_size_within_budget(link: LinkEstimate, seconds: float) -> MessageTiming:
+    """Return the timing of the largest measured message that can be sent several times within ``seconds``.
+
+    If none can, return that of the smallest message that is large enough to show the link's rate.
+    """
+    large = [row for row in link.rows if row.bytes >= MIN_RATE_BYTES]
     return next((row for row in reversed(large) if row.seconds * _TARGET_REPEATS < seconds), large[0])
 
 
-def _transfer_seconds(one: LinkEstimate, at: MessageTiming) -> float:
-    """Return the seconds that a message's bytes take, without the latency."""
-    return at.bytes * 8 / one.bits_per_second
+def _seconds_without_latency(link: LinkEstimate, timing: MessageTiming) -> float:
+    """Return the seconds that a message takes at a link's rate, without the latency."""
+    return timing.bytes * 8 / link.bits_per_second
 
 
-def _scale_rate(one: LinkEstimate | None, factor: float) -> LinkEstimate | None:
+def _scale_link_rate(link: LinkEstimate | None, factor: float) -> LinkEstimate | None:
     """Return the link estimate with its rates multiplied by ``factor``."""
-    if one is None:
+    if link is None:
         return None
-    rates = tuple(factor * rate for rate in one.rates)
-    return replace(one, bits_per_second=factor * one.bits_per_second, rates=rates)
+    rates = tuple(factor * rate for rate in link.rates)
+    return replace(link, bits_per_second=factor * link.bits_per_second, rates=rates)
 
 
 @contextmanager

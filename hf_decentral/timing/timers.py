@@ -49,9 +49,9 @@ class DeviceTimer:
         second.synchronize()
         return float(first.elapsed_time(second)) / 1e3
 
-    def has_completed(self, mark: Timestamp) -> bool:
+    def has_completed(self, timestamp: Timestamp) -> bool:
         """Return whether the device has reached a timestamp, without waiting."""
-        return self._module is None or bool(mark.query())
+        return self._module is None or bool(timestamp.query())
 
 
 MAX_RECORDS = 1000
@@ -70,7 +70,9 @@ class StepRecord(NamedTuple):
 
 @dataclass(frozen=True)
 class StepSummary:
-    """The step times of one worker, in the form that is sent to the others."""
+    """One worker's compute and optimizer times over several steps, in a form that can be sent to other
+    workers.
+    """
 
     compute_seconds: tuple[float, ...]  # of each step, in their order
     local_seconds: tuple[float, ...]  # of each step
@@ -81,7 +83,7 @@ class StepSummary:
     dtype: torch.dtype = torch.float32  # the dtype that holds most of these bytes
 
 
-class _PendingStep(NamedTuple):
+class _PendingStepTimestamps(NamedTuple):
     """The timestamps of a step that has ended on the CPU, but perhaps not yet on the GPU."""
 
     started: Timestamp
@@ -110,7 +112,7 @@ class StepTimer:
             self._bytes_by_dtype[p.dtype] += size
         self._timer = DeviceTimer(params[0].device if params else torch.device("cpu"))
         self._records: deque[StepRecord] = deque(maxlen=MAX_RECORDS)
-        self._unread: deque[_PendingStep] = deque()
+        self._unread: deque[_PendingStepTimestamps] = deque()
         self._ready: list[Timestamp | None] = [None] * len(params)
         self._started: Timestamp | None = None
         self._forward: Timestamp | None = None
@@ -119,34 +121,34 @@ class StepTimer:
         self._evaluated = False
         # A trial makes its timer inside a global pre-hook and removes it inside an optimizer's post-hook.
         # torch is iterating over those two tables then, so the timer uses the other two.
-        first = optimizer.register_step_pre_hook(self._before_step)
+        first = optimizer.register_step_pre_hook(self._record_optimizer_start)
         optimizer._optimizer_step_pre_hooks.move_to_end(first.id, last=False)  # type: ignore[attr-defined]
         self._hooks: list[Any] = [
             first,
-            register_optimizer_step_post_hook(self._after_step),  # runs after the optimizer's own
+            register_optimizer_step_post_hook(self._record_optimizer_end),  # runs after the optimizer's own
             *(
-                p.register_post_accumulate_grad_hook(partial(self._on_gradient, k))
+                p.register_post_accumulate_grad_hook(partial(self._record_gradient_ready, k))
                 for k, p in enumerate(params)
             ),
         ]
         if model is not None:
-            self._hooks.append(model.register_forward_hook(ModelHook(self._after_forward)))
+            self._hooks.append(model.register_forward_hook(ModelHook(self._record_forward_end)))
 
     @property
     def records(self) -> list[StepRecord]:
         """The recorded steps, oldest first. Reading this waits for the GPU."""
         while self._unread:
-            self._record_step(self._unread.popleft())
+            self._store_step_record(self._unread.popleft())
         return list(self._records)
 
     def clear(self) -> None:
-        """Discard all records, and start again with the next step."""
+        """Discard the recorded step times, and start timing again with the next step."""
         self._unread.clear()
         self._records.clear()
         self._started = None
 
     def remove(self) -> None:
-        """Remove all hooks, and keep the records."""
+        """Stop timing by removing all hooks; the recorded step times are kept."""
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
@@ -160,23 +162,23 @@ class StepTimer:
 
     # A step that raised leaves `_depth` above 0; the next forward pass or gradient resets it.
 
-    def _after_forward(self, module: nn.Module, args: Any, output: Any) -> None:
+    def _record_forward_end(self, module: nn.Module, args: Any, output: Any) -> None:
         self._depth = 0
         if module.training:
             self._forward = self._timer.record()
         else:
             self._evaluated = True
 
-    def _on_gradient(self, k: int, p: Tensor) -> None:
+    def _record_gradient_ready(self, index: int, parameter: Tensor) -> None:
         self._depth = 0
-        self._ready[k] = self._timer.record()
+        self._ready[index] = self._timer.record()
 
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _record_optimizer_start(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._depth += 1
         if self._depth == 1:  # otherwise this is a nested super().step()
             self._began = self._timer.record()
 
-    def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _record_optimizer_end(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if optimizer is not self._optimizer:
             return
         self._depth -= 1
@@ -185,29 +187,34 @@ class StepTimer:
         self._depth = 0
         ended = self._timer.record()
         if self._started is not None and not self._evaluated:
-            self._unread.append(_PendingStep(self._started, self._forward, self._ready, self._began, ended))
+            self._unread.append(
+                _PendingStepTimestamps(self._started, self._forward, self._ready, self._began, ended)
+            )
             self._ready = [None] * len(self._ready)
         self._started, self._forward, self._began, self._evaluated = ended, None, None, False
         while self._unread and self._timer.has_completed(self._unread[0].ended):
-            self._record_step(self._unread.popleft())
+            self._store_step_record(self._unread.popleft())
 
-    def _record_step(self, marks: _PendingStep) -> None:
-        since = partial(self._timer.elapsed_seconds, marks.started)
+    def _store_step_record(self, timestamps: _PendingStepTimestamps) -> None:
+        since = partial(self._timer.elapsed_seconds, timestamps.started)
         local = self._timer.elapsed_seconds(
-            marks.began, marks.ended
+            timestamps.began, timestamps.ended
         )  # first, since it waits for the last event
         self._records.append(
             StepRecord(
-                since(marks.began),
-                None if marks.forward is None else since(marks.forward),
-                [math.nan if mark is None else since(mark) for mark in marks.ready],
+                since(timestamps.began),
+                None if timestamps.forward is None else since(timestamps.forward),
+                [math.nan if mark is None else since(mark) for mark in timestamps.ready],
                 local,
             )
         )
 
 
 def summarize_steps(records: Sequence[StepRecord], sizes: Sequence[int]) -> StepSummary:
-    """Summarize step records; ``sizes`` has the bytes of each trained parameter, ``[P]``."""
+    """Combine per-step timestamps into a summary of compute, optimizer and gradient-ready times.
+
+    ``sizes`` holds the bytes of each trainable parameter.
+    """
     forward = [
         record.forward_seconds / record.compute_seconds for record in records if record.forward_seconds
     ]

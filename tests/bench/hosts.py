@@ -18,7 +18,9 @@ shaped = pytest.mark.skipif(
 
 def left_by(pid: int) -> list[str]:
     """Namespaces and devices that a process made and that are still there."""
-    return [name for name in namespaces._list_existing() if re.fullmatch(rf"hfd{pid}[bnp]\d*", name)]
+    return [
+        name for name in namespaces._list_namespaces_and_devices() if re.fullmatch(rf"hfd{pid}[bnp]\d*", name)
+    ]
 
 
 def left_by_ended(seconds: float = 20) -> list[str]:
@@ -28,6 +30,6 @@ def left_by_ended(seconds: float = 20) -> list[str]:
     has a moment to clear up after it.
     """
     until = time.monotonic() + seconds
-    while (names := namespaces.find_stale()) and time.monotonic() < until:
+    while (names := namespaces.find_stale_namespaces()) and time.monotonic() < until:
         time.sleep(0.2)
     return names

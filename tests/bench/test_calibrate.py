@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from hf_decentral.bench.calibrate import measure_overheads, shrink_workload
-from hf_decentral.bench.models import World
-from hf_decentral.bench.settings import Settings
+from hf_decentral.bench.calibrate import measure_communication_overheads, shrink_workload
+from hf_decentral.bench.models import WorkerContext
+from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.bench.variants import Variant
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.measured import Measured, Work
@@ -39,7 +39,9 @@ class Timed:
 
 def longer(rank: int, hosts: tuple[int, ...]) -> dict[str, float]:
     measured = Measured(len(hosts), Cluster(str(PREDICTED), hosts=hosts), Work(PARAMETERS))
-    return measure_overheads(measured, Timed, World(rank, len(hosts)), 1.0, lambda what: None)
+    return measure_communication_overheads(
+        measured, Timed, WorkerContext(rank, len(hosts)), 1.0, lambda what: None
+    )
 
 
 @pytest.mark.processes
@@ -70,9 +72,9 @@ def test_overheads_are_measured_per_copy_sent(hosts: tuple[int, ...], expected: 
 def test_a_smaller_workload_takes_a_share_of_the_bytes_and_of_the_time():
     measured = Measured(2, Cluster("0.2", slow={1: 3.0}), Work(4e6))
     for settings, worker, seconds in (
-        (Settings(model="gpt2-nano"), 0, 0.05),
-        (Settings(model="gpt2-nano"), 1, 0.15),
-        (Settings(step_seconds=0.1, slow_worker="1=3"), 1, 0.025),
+        (WorkloadSettings(model="gpt2-nano"), 0, 0.05),
+        (WorkloadSettings(model="gpt2-nano"), 1, 0.15),
+        (WorkloadSettings(step_seconds=0.1, slow_worker="1=3"), 1, 0.025),
     ):
         less = shrink_workload(settings, measured, worker, 0.25)
         assert less.step_seconds == pytest.approx(seconds) and less.parameter_bytes == 1e6

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from hf_decentral.bench.calibrate_report import find_disturbances, find_slow_hosts, get_load_per_core
+from hf_decentral.bench.calibrate_report import find_noisy_measurements, find_slow_hosts, get_load_per_core
 from hf_decentral.timing.describe import describe_cluster
-from hf_decentral.timing.measured import LinkEstimate, ProbeResult
+from hf_decentral.timing.measured import LinkEstimate, LinkProbeResult
 from hf_decentral.timing.timers import StepSummary
 
 QUIET = [0.1] * 2
@@ -22,8 +22,8 @@ def link(spread: float, rates: tuple[float, ...] = (2e8, 2e8)) -> LinkEstimate:
     return LinkEstimate(min(rates), 1e-3, spread, rates, ())
 
 
-def told(steps: list[StepSummary], probed: ProbeResult, loads: list[float] = QUIET) -> list[str]:
-    return find_disturbances(steps, probed, describe_cluster(steps, probed), loads)
+def told(steps: list[StepSummary], probed: LinkProbeResult, loads: list[float] = QUIET) -> list[str]:
+    return find_noisy_measurements(steps, probed, describe_cluster(steps, probed), loads)
 
 
 STEADY = worker(*(0.1, 0.101, 0.102, 0.103) * 5)
@@ -31,27 +31,27 @@ UNSTEADY = worker(*(0.1, 0.12, 0.14, 0.2) * 5)
 
 
 def test_a_steady_run_is_undisturbed():
-    assert told([STEADY, STEADY], ProbeResult((0, 1), link(0.1))) == []
+    assert told([STEADY, STEADY], LinkProbeResult((0, 1), link(0.1))) == []
 
 
 def test_an_unsteady_worker_is_named_and_the_load_of_its_host_where_it_is_high():
-    (result,) = told([STEADY, UNSTEADY], ProbeResult((0, 1), link(0.1)))
+    (result,) = told([STEADY, UNSTEADY], LinkProbeResult((0, 1), link(0.1)))
     assert re.search(r"worker 1\b.*100 ms.*200 ms", result) and "load" not in result
-    (result,) = told([STEADY, UNSTEADY], ProbeResult((0, 1), link(0.1)), [0.0, 2.5])
+    (result,) = told([STEADY, UNSTEADY], LinkProbeResult((0, 1), link(0.1)), [0.0, 2.5])
     assert "load" in result and "2.5" in result
     # One slow step of twenty is no spread: it is a part of the law.
-    assert told([STEADY, worker(*(0.1,) * 19, 0.5)], ProbeResult((0, 1), link(0.1))) == []
+    assert told([STEADY, worker(*(0.1,) * 19, 0.5)], LinkProbeResult((0, 1), link(0.1))) == []
 
 
 def test_an_unsteady_link_is_named_with_the_host_that_is_odd():
-    (result,) = told([STEADY, STEADY], ProbeResult((0, 1), link(0.5)))
+    (result,) = told([STEADY, STEADY], LinkProbeResult((0, 1), link(0.5)))
     assert "links between hosts" in result and "50%" in result and "host 1" not in result
-    (result,) = told([STEADY] * 3, ProbeResult((0, 1, 2), link(0.5, (2e8, 5e7, 2e8))), [0.1] * 3)
+    (result,) = told([STEADY] * 3, LinkProbeResult((0, 1, 2), link(0.5, (2e8, 5e7, 2e8))), [0.1] * 3)
     assert re.search(r"host 1\b.*25%", result)
 
 
 def test_a_link_that_takes_next_to_no_time_may_be_unsteady():
-    assert told([STEADY, STEADY], ProbeResult((0, 1), link(0.5, (1e12, 1e12)))) == []
+    assert told([STEADY, STEADY], LinkProbeResult((0, 1), link(0.5, (1e12, 1e12)))) == []
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,9 @@ def until(condition, seconds: float = 60) -> None:
 
 
 def test_workers_get_their_rank_variables(tmp_path: Path):
-    launch.run_workers(launch.Loopback(2), 3, [sys.executable, "-c", TELL, str(tmp_path)], {"EXTRA": "more"})
+    launch.run_workers(
+        launch.LoopbackHosts(2), 3, [sys.executable, "-c", TELL, str(tmp_path)], {"EXTRA": "more"}
+    )
     results = [json.loads((tmp_path / str(rank)).read_text()) for rank in range(6)]
     assert [item["LOCAL_RANK"] for item in results] == list("012012")
     assert (
@@ -72,7 +74,7 @@ def test_workers_get_their_rank_variables(tmp_path: Path):
 def test_a_failing_worker_stops_all_and_its_output_is_shown(capfd: pytest.CaptureFixture[str]):
     before = set(psutil.Process().children(recursive=True))  # what other tests keep
     with pytest.raises(LaunchError, match=r"Worker 1\b.*code 1"):
-        launch.run_workers(launch.Loopback(3), 1, [sys.executable, "-c", FAIL])
+        launch.run_workers(launch.LoopbackHosts(3), 1, [sys.executable, "-c", FAIL])
     assert "the reason why" in capfd.readouterr().err
     assert set(psutil.Process().children(recursive=True)) <= before
 
@@ -80,7 +82,7 @@ def test_a_failing_worker_stops_all_and_its_output_is_shown(capfd: pytest.Captur
 def test_a_killed_worker_is_reported_with_its_signal():
     kill = "import os, time; os.environ['RANK'] == '2' and os.kill(os.getpid(), 9); time.sleep(600)"
     with pytest.raises(LaunchError, match=r"Worker 2\b.*signal 9"):
-        launch.run_workers(launch.Loopback(3), 1, [sys.executable, "-c", kill])
+        launch.run_workers(launch.LoopbackHosts(3), 1, [sys.executable, "-c", kill])
 
 
 def test_a_worker_that_ignores_sigterm_is_killed(monkeypatch: pytest.MonkeyPatch):

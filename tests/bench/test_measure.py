@@ -9,12 +9,12 @@ import pytest
 import torch.distributed as dist
 
 from hf_decentral.bench.measure import BenchmarkRunner, BlockSample
-from hf_decentral.bench.models import World
-from hf_decentral.bench.settings import Benchmark
+from hf_decentral.bench.models import WorkerContext
+from hf_decentral.bench.settings import BenchmarkSettings
 from tests.processes import run
 
 PARAMETER_BYTES = 100_000
-SETTINGS = Benchmark(
+SETTINGS = BenchmarkSettings(
     step_seconds=4e-3, parameter_bytes=PARAMETER_BYTES, steps=2, slow_worker="1=3",
     variants="ddp,ddp_tuned,ring,decent_dp:ring",
 )  # fmt: skip
@@ -22,13 +22,13 @@ BLOCKS = 2
 
 
 def benched(rank: int, workers: int, keep: bool) -> tuple[dict[str, list[BlockSample]], dict, dict, int]:
-    bench = BenchmarkRunner(SETTINGS, World(rank, workers, machine=workers))
+    bench = BenchmarkRunner(SETTINGS, WorkerContext(rank, workers, machine=workers))
     if not keep:
-        bench._all_models_fit = lambda: False  # type: ignore[method-assign]
+        bench._all_models_fit_in_memory = lambda: False  # type: ignore[method-assign]
     bench.tune_ddp_bucket()
     bench.measure_memory()
     for number in range(BLOCKS):
-        bench.run_block(number)
+        bench.time_all_variants_once(number)
     result = bench.results
     return (
         {name: item.samples for name, item in result.items()},
@@ -71,10 +71,10 @@ def test_a_failing_third_party_variant_is_skipped_on_all_workers():
 
 def closed(rank: int):
     settings = replace(SETTINGS, variants="ring,allreduce+int4", model="gpt2-nano", shapes="real")
-    bench = BenchmarkRunner(settings, World(rank, 2, machine=2))
+    bench = BenchmarkRunner(settings, WorkerContext(rank, 2, machine=2))
     bench.measure_memory()
     bench.close()
-    bench.run_block(0)  # on fresh models
+    bench.time_all_variants_once(0)  # on fresh models
     return len(dist.distributed_c10d._world.pg_map), bench.results["allreduce+int4"].samples[0]
 
 

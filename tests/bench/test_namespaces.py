@@ -94,7 +94,7 @@ def test_a_failed_setup_is_cleaned_up(monkeypatch: pytest.MonkeyPatch):
     def refuse(device: str, rate: str) -> tuple[str, ...]:
         return ("tc", "qdisc", "add", "dev", device, "root", "nonsense")
 
-    monkeypatch.setattr(namespaces, "_make_shaper_command", refuse)
+    monkeypatch.setattr(namespaces, "_make_rate_limit_command", refuse)
     with pytest.raises(LaunchError, match="nonsense"), Namespaces(["1gbit"] * 2):
         pass
     assert not left_by(os.getpid())
@@ -111,7 +111,7 @@ def test_only_stale_namespaces_are_removed():
         with Namespaces(["1gbit"]):
             assert not left_by(ended.pid)
             assert "hfdother" in os.listdir("/sys/class/net")
-            assert namespaces.remove_stale() == []
+            assert namespaces.remove_stale_namespaces() == []
             assert len(left_by(os.getpid())) == 3  # this process lives, so its own are no leftovers
     finally:
         told("ip", "link", "del", "hfdother")

@@ -7,7 +7,7 @@ from dataclasses import fields
 import pytest
 from typer._click.exceptions import NoSuchOption
 
-from hf_decentral.bench.settings import Benchmark, Calibration, Settings
+from hf_decentral.bench.settings import BenchmarkSettings, CalibrationSettings, WorkloadSettings
 from hf_decentral.errors import SettingsError
 from hf_decentral.names import split
 from tests.bench.typed import read
@@ -96,17 +96,21 @@ def test_an_unknown_flag(verb: str, flag: str, near: str):
 
 
 def test_every_flag_is_explained():
-    for kind in (Benchmark, Calibration):
+    for kind in (BenchmarkSettings, CalibrationSettings):
         assert all(len(field.metadata["help"]) > 8 for field in fields(kind) if field.metadata)
 
 
 def test_some_hosts_have_another_rate():
-    assert Settings(link="1gbit", rate_of="2=50mbit").get_link_rates(3) == ["1gbit", "1gbit", "50mbit"]
+    assert WorkloadSettings(link="1gbit", rate_of="2=50mbit").get_link_rates(3) == [
+        "1gbit",
+        "1gbit",
+        "50mbit",
+    ]
 
 
 def test_rates_of_no_host():
     for given in ("3=50mbit", "x=50mbit", "50mbit", "1=", "1=none", "-1=50mbit"):
         with pytest.raises(SettingsError, match="HOST=RATE"):
-            Settings(link="1gbit", rate_of=given).get_link_rates(3)
+            WorkloadSettings(link="1gbit", rate_of=given).get_link_rates(3)
     with pytest.raises(SettingsError, match="--link"):  # loopback has no slow host
-        Settings(rate_of="1=50mbit").get_link_rates(3)
+        WorkloadSettings(rate_of="1=50mbit").get_link_rates(3)

@@ -62,14 +62,16 @@ def whole(model: torch.nn.Module) -> list[float]:
 
 def trained(rank: int, names: tuple[str, ...], each: int = 1) -> dict[str, list[float]]:
     """Parameters of a model of one matrix and one bias after some steps, under each variant."""
-    from hf_decentral.bench.variants import Setup
+    from hf_decentral.bench.variants import VariantInputs
 
     values = {}
     for name in names:
         variant = parse_variant(name)
         torch.manual_seed(0)
         model = torch.nn.Linear(8, 6)
-        setup = Setup(model, lambda params: torch.optim.SGD(params, lr=0.1), variant.argument, each, 2 * each)
+        setup = VariantInputs(
+            model, lambda params: torch.optim.SGD(params, lr=0.1), variant.argument, each, 2 * each
+        )
         loop = variant.entry.make(setup)
         for step in range(STEPS):
             x = torch.randn(4, 8, generator=torch.Generator().manual_seed(10 * step + rank))

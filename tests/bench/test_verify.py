@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.bench.models import World
+from hf_decentral.bench.models import WorkerContext
 from hf_decentral.bench.verify import CASES, COMPILED, NO_COMPILER, verify
 from hf_decentral.codecs import quantizer
 from hf_decentral.engine import reduction
@@ -32,7 +32,7 @@ def verified(rank, broken):
         dist.all_reduce = lambda tensor, **options: reduce(
             tensor.copy_(damaged(tensor)) if options else tensor, **options
         )
-    return verify(World(rank, dist.get_world_size()))
+    return verify(WorkerContext(rank, dist.get_world_size()))
 
 
 def test_four_workers_pass():
@@ -60,7 +60,7 @@ def verify_fsdp_on_streams(world):
 
 
 def verify_faults(rank):
-    world, record = World(rank, 2), Gpu.record_stream
+    world, record = WorkerContext(rank, 2), Gpu.record_stream
     results = {"recorded": verify_fsdp_on_streams(world)}
     with patch.object(
         Gpu, "record_stream", lambda gpu, t, on: t.dtype == torch.bfloat16 or record(gpu, t, on)

@@ -18,7 +18,7 @@ import pytest
 from matplotlib.text import Text
 
 from hf_decentral import pictures
-from hf_decentral.bench.launch import Loopback
+from hf_decentral.bench.launch import LoopbackHosts
 from hf_decentral.cli import demo, report
 from hf_decentral.errors import DataError, LaunchError, SettingsError
 from hf_decentral.experiments.catalog import find_bundled_file
@@ -268,7 +268,7 @@ def test_the_released_command_and_train_still_work(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(sys, "executable", PYTHON)
     progress = []
     command = [*demo.command("allreduce", 1, 1, 0, tmp_path), "--eval_contexts=2"]
-    demo.train(Loopback(1), command, tmp_path, lambda completed: progress.append(completed))
+    demo.train(LoopbackHosts(1), command, tmp_path, lambda completed: progress.append(completed))
     result = read_run(tmp_path)
     assert progress[-1] == result.get("steps") == 1
     assert result.get("lr") == demo.RUNS["allreduce"][1]["lr"]

@@ -16,7 +16,7 @@ from hf_decentral.cli import main
 from hf_decentral.cli.plan import WIDTH
 from hf_decentral.timing import plan
 from hf_decentral.timing.measured import write_cluster_file
-from hf_decentral.timing.plan_report import MAX_ROWS, select_rows
+from hf_decentral.timing.plan_report import MAX_ROWS, select_rows_to_print
 from hf_decentral.timing.planning import predict_scaling
 from tests.timing.clusters import CODINGS, cluster
 
@@ -197,7 +197,7 @@ def test_a_launch_file_is_not_lost(typed, tmp_path: Path):
 def test_few_rows_hold_all_reduce_and_the_advice():
     for link in ("10mbit", "1gbit", "1000gbit"):
         planned = plan(cluster(hosts=4, each=4, link=link, codings=CODINGS))
-        shown = {(row.topology, row.codec) for row in select_rows(planned)}
+        shown = {(row.topology, row.codec) for row in select_rows_to_print(planned)}
         assert len(shown) <= MAX_ROWS
         assert ("allreduce", "plain") in shown
         assert (planned.recommendation.topology, planned.recommendation.codec) in shown

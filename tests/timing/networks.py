@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from hf_decentral.timing.probe import Pattern, Peers, Times
+from hf_decentral.timing.probe import ExchangePeers, Pattern, Times
 
 
 @dataclass
@@ -82,7 +82,9 @@ class Network:
             self._took[:] += self.joining
         return True
 
-    def _waits(self, me: int, part: Peers | None, seconds: dict[tuple[str, int, str], float]) -> float:
+    def _waits(
+        self, me: int, part: ExchangePeers | None, seconds: dict[tuple[str, int, str], float]
+    ) -> float:
         """Until the last of what a worker hears has arrived; 0: it hears nobody."""
         if part is None or not part.sources:
             return 0.0

@@ -20,20 +20,20 @@ from hf_decentral.timing.codec_costs import CodecCosts
 from hf_decentral.timing.describe import (
     MAX_GRADIENT_GROUPS,
     describe_cluster,
-    estimate_correlation,
-    estimate_forward_share,
-    estimate_uncertainty,
+    estimate_compute_time_correlation,
+    estimate_compute_time_uncertainty,
+    estimate_forward_time_fraction,
     find_slow_workers,
     fit_distribution,
-    group_gradients,
+    group_gradients_by_ready_time,
 )
 from hf_decentral.timing.iteration import Method, simulate_timing
 from hf_decentral.timing.measured import (
     EQUAL_LAYERS,
     CompressionCost,
     LinkEstimate,
+    LinkProbeResult,
     MessageTiming,
-    ProbeResult,
     read_cluster_file,
     write_cluster_file,
 )
@@ -61,7 +61,7 @@ def links(rate: float = 2e8) -> LinkEstimate:
 
 
 def test_everything_lands_in_its_place(tmp_path: Path):
-    probed = ProbeResult(
+    probed = LinkProbeResult(
         (0, 0, 1, 1), links(), links(8e9), True, 1.5, (MessageTiming(10, 1.0, 1.0, 1.0, 3),), "gloo"
     )
     codings = [CodecCosts(0.1 * k, {"bf16": CompressionCost(0.5, 0.01 * k, 0.02 * k)}) for k in (1, 2, 3, 6)]
@@ -93,7 +93,7 @@ def test_everything_lands_in_its_place(tmp_path: Path):
 
 
 def test_one_worker_and_no_codec_costs():
-    result = describe_cluster([steps(0.1)], ProbeResult((0,)))
+    result = describe_cluster([steps(0.1)], LinkProbeResult((0,)))
     assert result.cluster.link == result.cluster.inside == "none" and result.cluster.slow == {}
     assert result.work.combine_seconds == 0 and not result.work.codings
     assert result.uncertainty.keys() == {"compute"}
@@ -119,7 +119,7 @@ def test_who_is_as_fast_as_the_others(seconds: tuple[float, ...], jitter: float)
 def test_a_consistently_faster_worker_is_found():
     seconds = (0.1, 0.05, 0.05, 0.1, 0.1, 0.05, 0.1, 0.1)
     result = describe_cluster(
-        [steps(second, jitter=0.002) for second in seconds], ProbeResult(tuple(range(8)))
+        [steps(second, jitter=0.002) for second in seconds], LinkProbeResult(tuple(range(8)))
     )
     assert result.cluster.slow == {k: pytest.approx(0.5, rel=0.01) for k in (1, 2, 5)}
     assert result.cluster.distribution.mean == pytest.approx(0.1, rel=0.01)
@@ -136,41 +136,43 @@ def test_only_significant_correlation_is_reported():
     common = RNG.standard_normal(2_000)
     own = RNG.standard_normal((3, 2_000))
     shared = 0.1 * np.exp(0.1 * (np.sqrt(0.6) * common + np.sqrt(0.4) * own))
-    assert estimate_correlation([tuple(item) for item in shared]) == pytest.approx(0.6, abs=0.1)
-    assert estimate_correlation([tuple(np.exp(item)) for item in own]) == 0.0
-    assert estimate_correlation([tuple(own[0])]) == 0.0
-    assert estimate_correlation([(0.1,) * 20, (0.1,) * 20]) == 0.0
+    assert estimate_compute_time_correlation([tuple(item) for item in shared]) == pytest.approx(0.6, abs=0.1)
+    assert estimate_compute_time_correlation([tuple(np.exp(item)) for item in own]) == 0.0
+    assert estimate_compute_time_correlation([tuple(own[0])]) == 0.0
+    assert estimate_compute_time_correlation([(0.1,) * 20, (0.1,) * 20]) == 0.0
 
 
 def test_uncertainty_of_the_mean():
-    assert estimate_uncertainty([(0.1,) * 20]) == 0.0
+    assert estimate_compute_time_uncertainty([(0.1,) * 20]) == 0.0
     drifting = tuple(np.linspace(0.1, 0.2, 50))
-    assert 0.1 < estimate_uncertainty([drifting]) < 0.3
+    assert 0.1 < estimate_compute_time_uncertainty([drifting]) < 0.3
 
 
 def test_small_gradients_are_taken_together_and_none_is_lost():
     ready = tuple((0.4 + 0.6 * (k + 1) / 1000, 4 + k % 3) for k in range(1000))
-    result = group_gradients(ready, 0.4)
+    result = group_gradients_by_ready_time(ready, 0.4)
     assert 20 < len(result) <= MAX_GRADIENT_GROUPS
     assert sum(share for _, share in result) == pytest.approx(1)
     assert result[-1][0] == pytest.approx(1.0) and [t for t, _ in result] == sorted(t for t, _ in result)
-    assert group_gradients((), 0.3) == EQUAL_LAYERS
+    assert group_gradients_by_ready_time((), 0.3) == EQUAL_LAYERS
 
 
 def test_the_default_forward_share():
     blind = StepSummary((0.1,), (0.0,), None, ((0.5, 8), (0.2, 8)), 16)
-    assert estimate_forward_share([blind]) == 0.2  # no gradient comes before backward
-    assert estimate_forward_share([StepSummary((0.1,), (0.0,), None, ((0.9, 8),), 8)]) == pytest.approx(1 / 3)
-    assert estimate_forward_share([steps(0.1)]) == 0.4
+    assert estimate_forward_time_fraction([blind]) == 0.2  # no gradient comes before backward
+    assert estimate_forward_time_fraction(
+        [StepSummary((0.1,), (0.0,), None, ((0.9, 8),), 8)]
+    ) == pytest.approx(1 / 3)
+    assert estimate_forward_time_fraction([steps(0.1)]) == 0.4
 
 
 def test_the_planner_reads_the_dtype_of_the_parameters(tmp_path: Path):
     half = replace(steps(0.1), dtype=torch.bfloat16)
     write_cluster_file(
-        tmp_path / "cluster.json", describe_cluster([half, half], ProbeResult((0, 1), links()))
+        tmp_path / "cluster.json", describe_cluster([half, half], LinkProbeResult((0, 1), links()))
     )
     assert get_parameter_dtype(read_cluster_file(tmp_path / "cluster.json")) == torch.bfloat16
-    assert get_parameter_dtype(describe_cluster([steps(0.1)], ProbeResult((0,)))) == torch.float32
+    assert get_parameter_dtype(describe_cluster([steps(0.1)], LinkProbeResult((0,)))) == torch.float32
 
 
 def drawn(text: str, count: int, step: int = 3) -> np.ndarray:

@@ -25,9 +25,9 @@ from hf_decentral.timing.iteration import (
     MIB,
     Method,
     StepSimulation,
-    Timing,
+    StepTimeBreakdown,
+    estimate_quantized_all_reduce_costs,
     plan_ddp_buckets,
-    quantized_all_reduce_costs,
     simulate_timing,
 )
 from hf_decentral.timing.measured import CompressionCost, Measured, Work
@@ -270,17 +270,17 @@ def test_a_large_quantized_bucket_is_sent_in_chunks():
 def test_gradients_are_quantized_only_between_hosts():
     """Sums inside are exact: all bytes go around twice."""
     cluster = Cluster("0.1", link="8mbit", hosts=(0, 0, 1, 1), inside="80mbit")
-    costs = quantized_all_reduce_costs(cluster, 4, 0.125)
+    costs = estimate_quantized_all_reduce_costs(cluster, 4, 0.125)
     assert costs.copies * 0.125 * P == pytest.approx(2 * P + 0.125 * P / 2)
     assert costs.arrival_times(np.zeros(4), 0.125 * P) == pytest.approx([0.2 + 0.125] * 4)
     # Hosts of unequal size add up nothing inside: two of its workers share the link of a host.
-    uneven = quantized_all_reduce_costs(replace(cluster, hosts=(0, 0, 1)), 3, 0.125)
+    uneven = estimate_quantized_all_reduce_costs(replace(cluster, hosts=(0, 0, 1)), 3, 0.125)
     assert uneven.arrival_times(np.zeros(3), 0.125 * P) == pytest.approx([2 * 2 * 2 / 3 * 0.125] * 3)
 
 
 @pytest.mark.parametrize("hosts", [2, 4, 64])
 def test_quantized_gradients_pay_two_latencies_on_any_number_of_hosts(hosts):
-    costs = quantized_all_reduce_costs(Cluster("0.1", link="8mbit", latency=0.05), hosts, 0.125)
+    costs = estimate_quantized_all_reduce_costs(Cluster("0.1", link="8mbit", latency=0.05), hosts, 0.125)
     assert costs.arrival_times(np.zeros(hosts), 0) == pytest.approx([0.1] * hosts)
 
 
@@ -338,7 +338,7 @@ def test_ddp_itself_makes_them_after_its_first_step():
 
 
 def test_what_limits_a_step():
-    def limit(cluster: Cluster, method: Method) -> Timing:
+    def limit(cluster: Cluster, method: Method) -> StepTimeBreakdown:
         return simulate_timing(Measured(8, cluster, Work(P)), method)
 
     assert limit(Cluster("5", link="8mbit"), behind("ring", 8)).limited_by == "compute"

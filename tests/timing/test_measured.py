@@ -22,10 +22,10 @@ from hf_decentral.timing.measured import (
     Measured,
     MessageTiming,
     Work,
-    estimate_link,
     fit_latency_and_rate,
+    fit_link_estimate,
     read_cluster_file,
-    summarize_repeats,
+    summarize_message_timings,
     write_cluster_file,
 )
 from hf_decentral.timing.units import bits_per_second
@@ -249,20 +249,21 @@ def test_links_too_fast_to_be_seen_have_a_rate_all_the_same():
 def test_repeats_that_were_disturbed_do_not_make_a_link_slower():
     undisturbed = {size: 1e-3 + size * 4e-8 for size in SIZES}
     rows = [
-        summarize_repeats(size, [once, 3 * once, once, 2 * once, once]) for size, once in undisturbed.items()
+        summarize_message_timings(size, [once, 3 * once, once, 2 * once, once])
+        for size, once in undisturbed.items()
     ]
-    rows[-1] = summarize_repeats(
+    rows[-1] = summarize_message_timings(
         SIZES[-1], [undisturbed[SIZES[-1]] * factor for factor in (1, 1.5, 1.4, 1, 1.3)]
     )
-    result = estimate_link(rows, [1.0])
+    result = fit_link_estimate(rows, [1.0])
     assert result.bits_per_second == pytest.approx(2e8, rel=1e-6) and result.latency == pytest.approx(1e-3)
 
 
 def test_a_row_has_quartiles_and_a_line_the_spread_of_its_largest_sizes():
-    small = summarize_repeats(1000, [1.0, 2.0, 9.0])
+    small = summarize_message_timings(1000, [1.0, 2.0, 9.0])
     assert (small.seconds, small.low, small.high, small.repeats) == (2.0, 1.5, 5.5, 3)
     assert small.spread == pytest.approx(2.0)
     rows = [small, MessageTiming(2000, 4.0, 3.9, 4.1, 5), MessageTiming(4000, 8.0, 7.8, 8.6, 5)]
-    result = estimate_link(rows, [1.0])
+    result = fit_link_estimate(rows, [1.0])
     assert result.spread == pytest.approx(0.1)
     assert result.bits_per_second == pytest.approx(8 / 2e-3, rel=0.1)

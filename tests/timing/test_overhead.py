@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral import topology
-from hf_decentral.bench.calibrate import predict_without_overhead
+from hf_decentral.bench.calibrate import predict_step_time_without_overhead
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing import measured as files
 from hf_decentral.timing.cluster import Cluster
@@ -70,10 +70,10 @@ def test_the_overhead_of_a_variant_brings_its_own_prediction_to_what_was_measure
         ("ring", "fanout_overhead_seconds", 2.0),
         ("complete", "collective_overhead_seconds", 1.5),
     ):
-        seconds, by = predict_without_overhead(there, name)
+        seconds, by = predict_step_time_without_overhead(there, name)
         assert by == pytest.approx(copies)
         work = replace(there.work, **{overhead: 0.2 / by})
-        again, _ = predict_without_overhead(replace(there, work=work), name)
+        again, _ = predict_step_time_without_overhead(replace(there, work=work), name)
         assert again == pytest.approx(seconds + 0.2)
 
 

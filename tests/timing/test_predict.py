@@ -16,8 +16,8 @@ from hf_decentral.timing.candidates import Candidate
 from hf_decentral.timing.predict import (
     MAX_DRIFT,
     build_method,
-    compute_mixing,
-    estimate_drift,
+    compute_mixing_rate,
+    estimate_worker_drift,
     explain_poor_mixing,
 )
 from hf_decentral.topology.spectrum import spectrum
@@ -46,19 +46,19 @@ def test_of_a_ring_it_is_the_sum_over_its_eigenvalues(workers):
     topology, hosts = built("ring", workers)
     others = torch.linalg.eigvalsh(topology(0).matrix())[:-1]
     expected = math.sqrt(float((1 / (1 - others) ** 2).mean()))
-    assert estimate_drift(topology, hosts) == pytest.approx(expected, rel=0.02)
+    assert estimate_worker_drift(topology, hosts) == pytest.approx(expected, rel=0.02)
 
 
 @pytest.mark.parametrize("every", [1, 4, 8])
 def test_of_an_exact_mean_it_is_the_steps_from_one_to_the_next(every):
     topology, hosts = built(f"every({every}, complete)", 8)
-    assert estimate_drift(topology, hosts) == pytest.approx(every)
+    assert estimate_worker_drift(topology, hosts) == pytest.approx(every)
 
 
 def test_what_a_codec_leaves_adds_up():
     """With ``left`` of each difference outliving a mean of all, ``D = left D + d``."""
     topology, hosts = built("complete", 8)
-    assert estimate_drift(topology, hosts, 0.5) == pytest.approx(2, rel=0.01)
+    assert estimate_worker_drift(topology, hosts, 0.5) == pytest.approx(2, rel=0.01)
 
 
 def test_marks():
@@ -74,15 +74,15 @@ def test_marks():
 
 
 def test_many_workers_are_drawn_and_stay_near_the_exact_value():
-    exact, _ = estimate_drift(*built("base_graph", 64)), None
-    assert estimate_drift(*built("base_graph", 256)) == pytest.approx(exact, rel=0.2)
-    assert estimate_drift(*built("ring", 512)) > MAX_DRIFT
+    exact, _ = estimate_worker_drift(*built("base_graph", 64)), None
+    assert estimate_worker_drift(*built("base_graph", 256)) == pytest.approx(exact, rel=0.2)
+    assert estimate_worker_drift(*built("ring", 512)) > MAX_DRIFT
 
 
 @pytest.mark.parametrize("name", ["ring", "every(4, ring)", "torus", "random_matching", "aer"])
 def test_the_gap_is_that_of_a_step(name):
     topology, hosts = built(name, 9 if name == "torus" else 8)
-    result, numbers = compute_mixing(topology, hosts), spectrum(topology)
+    result, numbers = compute_mixing_rate(topology, hosts), spectrum(topology)
     if topology.period is None:
         assert result.gap is None
     elif numbers.exact:
@@ -92,7 +92,7 @@ def test_the_gap_is_that_of_a_step(name):
 
 
 def test_of_a_large_ring_rounds_come_from_its_eigenvalues():
-    result = compute_mixing(*built("ring", 1000))
+    result = compute_mixing_rate(*built("ring", 1000))
     assert result.rounds == 813_762
     assert result.gap == pytest.approx(1 - 10 ** (-6 / 813_762), rel=1e-6)
 
@@ -100,16 +100,16 @@ def test_of_a_large_ring_rounds_come_from_its_eigenvalues():
 def test_hosts_tell_one_topology_from_another():
     pairs = (0, 0, 1, 1)
     first, second = topologies.build("aer", 4), topologies.build("aer", 4, pairs)
-    assert compute_mixing(first, alone(4)).rounds == 4
-    assert compute_mixing(second, pairs).rounds == 2
-    assert estimate_drift(first, alone(4)) > estimate_drift(second, pairs)
+    assert compute_mixing_rate(first, alone(4)).rounds == 4
+    assert compute_mixing_rate(second, pairs).rounds == 2
+    assert estimate_worker_drift(first, alone(4)) > estimate_worker_drift(second, pairs)
 
 
 def test_the_simulator_finds_the_same_order():
     """The consensus distance of a run on unequal data, a logistic regression, lies in the order predicted. It
     is taken at the end of a step before an average."""
     names = ["complete", "base_graph", "every(8, complete)", "ring", "every(64, complete)"]
-    predicted = [estimate_drift(*built(name, 32)) for name in names]
+    predicted = [estimate_worker_drift(*built(name, 32)) for name in names]
     results = [
         simulate("logistic", "dpsgd", name, workers=32, steps=183, skew=0.1, seed=0, lr=0.1, order="awc")
         .points[-1]

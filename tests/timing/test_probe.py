@@ -9,20 +9,20 @@ import pytest
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.measured import MessageTiming, ProbeResult, estimate_collective_factor
+from hf_decentral.timing.measured import LinkProbeResult, MessageTiming, estimate_all_reduce_slowdown
 from hf_decentral.timing.probe import (
     LARGE_BYTES,
     MAX_MESSAGE_BYTES,
     MIN_RATE_BYTES,
     MIN_REPEATS,
+    ExchangePeers,
     LinkProbe,
-    Peers,
-    get_first_workers,
-    make_cross_host_pattern,
-    make_fanout_pattern,
-    make_intra_host_patterns,
-    make_one_way_pattern,
-    make_pairwise_patterns,
+    get_first_worker_per_host,
+    plan_cross_host_exchange,
+    plan_intra_host_exchanges,
+    plan_one_way_transfers,
+    plan_pairwise_exchanges,
+    plan_two_peer_exchange,
     probe_links,
     translate_connection_errors,
 )
@@ -34,7 +34,7 @@ from tests.timing.networks import Network
 def test_in_pairs_every_member_meets_two_others(count: int):
     members = list(range(count))
     met: dict[int, set[int]] = {me: set() for me in members}
-    for pattern in make_pairwise_patterns(members):
+    for pattern in plan_pairwise_exchanges(members):
         assert len(pattern) == count - count % 2
         for me, part in pattern.items():
             assert part.to == part.sources and pattern[part.to[0]].to == (me,)
@@ -43,29 +43,29 @@ def test_in_pairs_every_member_meets_two_others(count: int):
 
 
 def test_two_members_have_one_exchange_and_one_has_none():
-    assert make_pairwise_patterns([3, 9]) == [{3: Peers((9,), (9,)), 9: Peers((3,), (3,))}]
-    assert make_pairwise_patterns([3]) == []
+    assert plan_pairwise_exchanges([3, 9]) == [{3: ExchangePeers((9,), (9,)), 9: ExchangePeers((3,), (3,))}]
+    assert plan_pairwise_exchanges([3]) == []
 
 
 def test_hosts_talk_through_their_first_workers_or_all_and_all_workers_inside():
     hosts = (0, 0, 1, 1, 1, 5)
-    assert get_first_workers(hosts) == [0, 2, 5]
-    first, second, third = make_intra_host_patterns(hosts)
-    assert first[0] == Peers((1,), (1,)) and sorted(first) == [0, 1, 2, 3]
+    assert get_first_worker_per_host(hosts) == [0, 2, 5]
+    first, second, third = plan_intra_host_exchanges(hosts)
+    assert first[0] == ExchangePeers((1,), (1,)) and sorted(first) == [0, 1, 2, 3]
     assert sorted(second) == [3, 4] and sorted(third) == [2, 4]
-    assert make_intra_host_patterns((0, 1, 2)) == []
-    everybody = make_cross_host_pattern((0, 0, 1, 1, 1))
+    assert plan_intra_host_exchanges((0, 1, 2)) == []
+    everybody = plan_cross_host_exchange((0, 0, 1, 1, 1))
     assert everybody == {
-        0: Peers((2,), (2,)),
-        2: Peers((0,), (0,)),
-        1: Peers((3,), (3,)),
-        3: Peers((1,), (1,)),
+        0: ExchangePeers((2,), (2,)),
+        2: ExchangePeers((0,), (0,)),
+        1: ExchangePeers((3,), (3,)),
+        3: ExchangePeers((1,), (1,)),
     }
-    assert make_cross_host_pattern((0, 0)) == {}
+    assert plan_cross_host_exchange((0, 0)) == {}
 
 
 def test_in_one_direction_an_odd_one_waits():
-    assert make_one_way_pattern([4, 6, 8]) == {4: Peers((6,), ()), 6: Peers((), (4,))}
+    assert plan_one_way_transfers([4, 6, 8]) == {4: ExchangePeers((6,), ()), 6: ExchangePeers((), (4,))}
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_in_one_direction_an_odd_one_waits():
     ids=["hosts", "first workers", "one host", "two hosts"],
 )
 def test_each_exchanges_with_two_others_at_once(hosts: tuple[int, ...], members: list[int]):
-    pattern = make_fanout_pattern(hosts)
+    pattern = plan_two_peer_exchange(hosts)
     assert sorted(pattern) == members
     for me, part in pattern.items():
         assert part.to == part.sources and len({me, *part.to}) == 3
@@ -88,13 +88,13 @@ def test_each_exchanges_with_two_others_at_once(hosts: tuple[int, ...], members:
 
 @pytest.mark.parametrize("hosts", [(0, 1), (0, 0, 1), (0, 0), (0, 0, 1, 1)])
 def test_too_few_workers_crowd_nothing(hosts: tuple[int, ...]):
-    assert make_fanout_pattern(hosts) == {}
+    assert plan_two_peer_exchange(hosts) == {}
 
 
 LARGEST = 5_000_000
 
 
-def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[ProbeResult, list[str], float]:
+def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[LinkProbeResult, list[str], float]:
     messages: list[str] = []
     began = time.perf_counter()
     result = probe_links(hosts, largest_bytes=LARGEST, seconds=seconds, progress=messages.append)
@@ -126,7 +126,7 @@ def test_one_host_has_links_inside_and_little_time_is_kept_to():
 
 
 def test_one_worker_has_no_links_and_needs_no_group():
-    assert probe_links([0], largest_bytes=LARGEST, seconds=1.0) == ProbeResult((0,))
+    assert probe_links([0], largest_bytes=LARGEST, seconds=1.0) == LinkProbeResult((0,))
 
 
 def leave(rank: int) -> str:
@@ -166,11 +166,11 @@ def test_the_factor_of_an_all_reduce():
     cluster = Cluster(link="80mbit", latency=1e-3, hosts=(0, 1, 2, 3))
     # 6 phases of a millisecond and of a quarter of the bytes at 10 MB/s, twice as long as that.
     rows = [MessageTiming(size, 6 * (1e-3 + 2 * size / 4 / 1e7), 0, 0, 3) for size in (1000, 10**6, 10**7)]
-    assert estimate_collective_factor(cluster, 4, rows) == pytest.approx(2.0)
+    assert estimate_all_reduce_slowdown(cluster, 4, rows) == pytest.approx(2.0)
     assert (
-        estimate_collective_factor(cluster, 4, [MessageTiming(1000, 1e-4, 0, 0, 3)]) > 0
+        estimate_all_reduce_slowdown(cluster, 4, [MessageTiming(1000, 1e-4, 0, 0, 3)]) > 0
     )  # faster than its latency, by luck
-    assert estimate_collective_factor(cluster, 4, []) == 1.0
+    assert estimate_all_reduce_slowdown(cluster, 4, []) == 1.0
 
 
 FOUR, EIGHT = (0, 1, 2, 3), (0, 0, 0, 0, 1, 1, 1, 1)

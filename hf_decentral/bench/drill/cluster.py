@@ -45,11 +45,14 @@ class _Network(Namespaces):
     def connect(self, host: int, connected: bool) -> None:
         """Attach a host to the bridge or detach it; detached, its link stays up but drops all packets."""
         bridge = ["master", f"{self._name}b"] if connected else ["nomaster"]
-        self._at_bridge("ip", "link", "set", f"{self._name}p{host}", *bridge)
+        self._run_in_bridge_namespace("ip", "link", "set", f"{self._name}p{host}", *bridge)
 
 
 class Cluster:
-    """Starts and signals the hosts and their coordinator; ``stack`` ends them all."""
+    """Starts, signals and disconnects the host and coordinator processes of a fault-injection test.
+
+    All of them are killed when the ``ExitStack`` given to it closes.
+    """
 
     def __init__(self, drill: Drill, folder: Path, stack: ExitStack) -> None:
         self._drill, self._folder = drill, folder
@@ -59,10 +62,10 @@ class Cluster:
             self._network = _Network([drill.link or "10gbit"] * (drill.hosts + 1), drill.latency)
             stack.enter_context(self._network)
         self.processes: dict[int | str, Any] = {}
-        stack.callback(self._kill_all)
+        stack.callback(self._kill_all_processes)
         self._coordinator = f"{self._get_address(LIGHTHOUSE)}:0"
 
-    def _kill_all(self) -> None:
+    def _kill_all_processes(self) -> None:
         for target in list(self.processes):
             self.signal(target, signal.SIGKILL)
 
@@ -77,9 +80,11 @@ class Cluster:
         return self._folder / f"{target}.log"
 
     def start(self, target: int | str) -> None:
-        """Start a host, or the coordinator at the address that it had."""
+        """Start the host with index ``target``, or else the coordinator, which keeps its address across
+        restarts.
+        """
         if isinstance(target, int):
-            self._fork(
+            self._fork_process(
                 target,
                 _run_host,
                 self._drill,
@@ -92,7 +97,7 @@ class Cluster:
         here, there = self._context.Pipe()
         with here:
             with there:
-                self._fork(target, _run_coordinator, self._drill, self._coordinator, there)
+                self._fork_process(target, _run_coordinator, self._drill, self._coordinator, there)
             try:
                 self._coordinator = here.recv_bytes().decode()
             except EOFError:
@@ -103,10 +108,10 @@ class Cluster:
                     self.get_log_path(target).read_text().strip(),
                 ) from None
 
-    def _fork(self, target: int | str, *call: Any) -> None:
+    def _fork_process(self, target: int | str, *call: Any) -> None:
         namespace = self._network.path(self._get_host_index(target)) if self._network else ""
         process = self._context.Process(
-            target=_run_isolated, args=(namespace, self.get_log_path(target), *call)
+            target=_run_in_own_session, args=(namespace, self.get_log_path(target), *call)
         )
         process.start()
         self.processes[target] = process
@@ -127,7 +132,7 @@ class Cluster:
             self._network.connect(self._get_host_index(target), connected)
 
 
-def _run_isolated(namespace: str, log: Path, main: Callable[..., None], *args: Any) -> None:
+def _run_in_own_session(namespace: str, log: Path, main: Callable[..., None], *args: Any) -> None:
     os.setsid()
     gc.freeze()  # a full collection of all that was imported would stall the heartbeats
     with log.open("ab") as file:
@@ -138,12 +143,12 @@ def _run_isolated(namespace: str, log: Path, main: Callable[..., None], *args: A
             if ctypes.CDLL(None, use_errno=True).setns(handle.fileno(), 0):
                 raise OSError(ctypes.get_errno(), f"cannot enter {namespace}")
     os.environ.update(GLOO_SOCKET_IFNAME=DEVICE if namespace else "lo", CUDA_VISIBLE_DEVICES="")
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+    threading.Thread(target=_kill_self_when_parent_exits, daemon=True).start()
     with no_traceback():
         main(*args)
 
 
-def _end_with_parent() -> None:
+def _kill_self_when_parent_exits() -> None:
     if parent := multiprocessing.parent_process():
         parent.join()
         os.killpg(os.getpid(), signal.SIGKILL)
@@ -162,7 +167,10 @@ def _run_coordinator(drill: Drill, bind: str, answer: Connection) -> None:
 
 
 def _run_host(drill: Drill, slot: int, coordinator: str, address: str, folder: Path) -> None:
-    """Run ``hf_decentral.run``, under torchrun unless the host is one process with a lighthouse."""
+    """Run one host's training script with ``hf_decentral.run``.
+
+    It runs under torchrun, unless the host is a single process coordinated by torchft's lighthouse.
+    """
     flags = {name: getattr(drill, name) for name in ("topology", "averaging", "comm_timeout")}
     launcher = ["--rdzv-backend=c10d", "--rdzv-id=drill", f"--local-addr={address}"]
     if drill.mode == LIGHTHOUSE:

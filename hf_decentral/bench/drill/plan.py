@@ -31,7 +31,7 @@ class Fault:
 
     @classmethod
     def parse(cls, kind: str, text: str) -> Fault:
-        """Parse a fault given as ``SLOT@STEP``."""
+        """Parse a fault written as ``HOST@STEP``, such as ``1@10`` for host 1 at step 10."""
         target, _, step = text.partition("@")
         names = {"kill": (LIGHTHOUSE, DONOR), "hang": ()}.get(kind, (LIGHTHOUSE,))
         if not step.isdecimal() or not (target.isdecimal() or target in names):
@@ -41,7 +41,7 @@ class Fault:
 
 @dataclass
 class Drill:
-    """The flags of scripts/fault_drill.py."""
+    """The settings of a fault-injection test, which are the flags of scripts/fault_drill.py."""
 
     hosts: int = field(default=3, metadata={"help": "number of slots"})
     processes: int = field(default=1, metadata={"help": "processes of each host"})
@@ -80,7 +80,10 @@ class Drill:
         )
 
     def _draw_random_faults(self) -> list[Fault]:
-        """Draw faults and their recoveries. The last host is spared, so that resource leaks show on it."""
+        """Return random faults, each followed by the host's or coordinator's return.
+
+        The last host never fails, so that resource leaks show on it.
+        """
         draw, gap, faults = random.Random(self.seed), self.steps // (self.random_faults + 1), []
         for number in range(1, self.random_faults + 1):
             kind, slot = draw.choice(["kill"] * 4 + ["stop", "hang"]), draw.randrange(self.hosts - 1)

@@ -23,17 +23,20 @@ _HANG_SECONDS = 120.0
 
 
 def run_drill(drill: Drill, show: Callable[[Event], None] = lambda event: None) -> dict[str, Any]:
-    """Run a drill and return its summary; ``show`` is called with every event but the steps."""
+    """Run a small training while injecting the scheduled faults, and return a summary of how it recovered.
+
+    ``show`` is called with every event except the training steps.
+    """
     faults = drill.schedule()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drill")))
         listener = stack.enter_context(socket.create_server(str(folder / "socket"), family=socket.AF_UNIX))
-        runner = _Runner(drill, faults, Cluster(drill, folder, stack), show)
+        runner = _DrillRunner(drill, faults, Cluster(drill, folder, stack), show)
         runner.run(listener)
     return summarize(drill, runner.events)
 
 
-class _Runner:
+class _DrillRunner:
     def __init__(
         self, drill: Drill, faults: list[Fault], cluster: Cluster, show: Callable[[Event], None]
     ) -> None:
@@ -47,7 +50,7 @@ class _Runner:
         self._returning: set[int | str] = {slot for slot in range(drill.hosts) if slot not in late}
         self._held: dict[Connection, Event] = {}  # reports that are not answered yet
 
-    def _now(self) -> float:
+    def _elapsed_seconds(self) -> float:
         return round(time.monotonic() - self._began, 4)
 
     def run(self, listener: socket.socket) -> None:
@@ -62,12 +65,12 @@ class _Runner:
                     connections.append(Connection(listener.accept()[0].detach()))
                     continue
                 try:
-                    self._held[connection] = self._handle_report(json.loads(connection.recv_bytes()))
+                    self._held[connection] = self._handle_host_report(json.loads(connection.recv_bytes()))
                 except (EOFError, OSError):
                     connections.remove(connection)
-            while self._faults and self._is_due(self._faults[0]):
+            while self._faults and self._is_fault_due(self._faults[0]):
                 self._inject_fault(self._faults.pop(0))
-            self._answer_reports()
+            self._release_waiting_hosts()
             self._reap_exited_hosts()
             if problem := self._explain_stall():
                 self._record_event({"event": "failed", "slot": None, "message": problem})
@@ -77,7 +80,7 @@ class _Runner:
         return [slot for slot in self._cluster.processes if isinstance(slot, int) and slot not in self._down]
 
     def _explain_stall(self) -> str:
-        idle = self._now() - self._step_at - self._drill.comm_timeout - self._drill.sleep
+        idle = self._elapsed_seconds() - self._step_at - self._drill.comm_timeout - self._drill.sleep
         if (
             idle > 10
             and 2 * len(self._get_live_hosts()) <= self._drill.hosts
@@ -85,30 +88,32 @@ class _Runner:
         ):
             return "No majority is left, so training has paused."
         if idle > _HANG_SECONDS:
-            return "\n".join([f"No step for {idle:.0f} s.", *map(self._log_tail, self._get_live_hosts())])
+            return "\n".join(
+                [f"No step for {idle:.0f} s.", *map(self._read_log_tail, self._get_live_hosts())]
+            )
         return ""
 
-    def _log_tail(self, slot: int) -> str:
+    def _read_log_tail(self, slot: int) -> str:
         return self._cluster.get_log_path(slot).read_text(errors="replace")[-3000:].strip()
 
     def _record_event(self, event: Event) -> None:
-        event["seconds"] = self._now()
+        event["seconds"] = self._elapsed_seconds()
         self.events.append(event)
         if event["event"] not in ("step", "trained"):
             self._show(event)
 
-    def _handle_report(self, event: Event) -> Event:
+    def _handle_host_report(self, event: Event) -> Event:
         self._record_event(event)
         if event.get("step", -2) >= self._step - 1 or event["event"] == "group":
             self._returning.discard(event["slot"])
         if event.get("step", -1) > self._step:
-            self._step, self._step_at = event["step"], self._now()
+            self._step, self._step_at = event["step"], self._elapsed_seconds()
         if event["event"] == "sending" and self._down.pop(DONOR, None):
             self._inject_fault(Fault("kill", event["slot"], self._step))
         return event
 
-    def _is_due(self, fault: Fault) -> bool:
-        idle = self._now() - self._step_at
+    def _is_fault_due(self, fault: Fault) -> bool:
+        idle = self._elapsed_seconds() - self._step_at
         if fault.kind == "join":  # training may be waiting for it
             return self._step >= fault.step or (self._step >= 0 and idle > self._drill.comm_timeout + 8)
         if self._drill.random_faults and self._returning:
@@ -126,16 +131,16 @@ class _Runner:
             elif fault.kind in _SIGNALS:
                 cluster.signal(target, _SIGNALS[fault.kind])
         elif kind := self._down.pop(target, None):
-            self._step_at = self._now()
+            self._step_at = self._elapsed_seconds()
             self._returning |= {target} - {LIGHTHOUSE}
             cluster.connect(target, True)
             cluster.signal(target, signal.SIGKILL if kind == "term" else signal.SIGCONT)
             if target not in cluster.processes:
                 cluster.start(target)
 
-    def _answer_reports(self) -> None:
+    def _release_waiting_hosts(self) -> None:
         for connection, event in list(self._held.items()):
-            held = self._now() - event["seconds"]
+            held = self._elapsed_seconds() - event["seconds"]
             late = event["step"] - self._drill.steps + _LAST_STEPS if event["event"] == "step" else -1
             slowed = late >= 0 and self._returning and held < min(2**late / 2, self._drill.comm_timeout / 2)
             if not slowed and self._down.get(event["slot"]) != "hang":
@@ -153,5 +158,9 @@ class _Runner:
                 self._cluster.start(slot)  # as a job scheduler would
             elif code:
                 self._record_event(
-                    {"event": "failed", "slot": slot, "message": f"status {code}\n{self._log_tail(slot)}"}
+                    {
+                        "event": "failed",
+                        "slot": slot,
+                        "message": f"status {code}\n{self._read_log_tail(slot)}",
+                    }
                 )

@@ -14,7 +14,10 @@ Event = dict[str, Any]
 
 
 def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
-    """Return what the drill writes as JSON; docs/architecture.md explains the fields."""
+    """Summarize a fault-injection test from its events: recovery time, lost time and final losses.
+
+    docs/architecture.md explains the fields.
+    """
     reports = [event for event in events if event["event"] == "step"]
     by_step: dict[int, list[Event]] = defaultdict(list)
     for event in events:
@@ -22,7 +25,8 @@ def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
             by_step[event["step"]].append(event)
     firsts = [by_step[step][0] for step in sorted(by_step)]
     durations = [
-        b["seconds"] - a["seconds"] - _injected_delay(a, by_step[a["step"]]) for a, b in pairwise(firsts)
+        b["seconds"] - a["seconds"] - _injected_delay_seconds(a, by_step[a["step"]])
+        for a, b in pairwise(firsts)
     ]
     typical = statistics.median(durations) if durations else 0.0
     faults = [event for event in events if event["event"] in KINDS and event["slot"] != DONOR]
@@ -42,19 +46,21 @@ def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
         "repeated_steps": len(reports) - len(taken),
         "equivalent_steps": round(len(taken) / drill.hosts),
         "replicas_equal": len(states) == len({step for step, _ in states}),
-        "usage": _summarize_usage([event["usage"] for event in reports if event["slot"] == drill.hosts - 1]),
+        "usage": _summarize_resource_usage(
+            [event["usage"] for event in reports if event["slot"] == drill.hosts - 1]
+        ),
         "events": [event for event in events if event["event"] not in ("step", "trained", "finished")],
         "settings": asdict(drill),
     }
 
 
-def _injected_delay(first: Event, reports: list[Event]) -> float:
-    """Return how long the drill itself held a step back, until it let the first host continue."""
+def _injected_delay_seconds(first: Event, reports: list[Event]) -> float:
+    """Return the seconds for which the test itself paused a step, which do not count as recovery time."""
     answered = [event["seconds"] + event["held_seconds"] for event in reports if "held_seconds" in event]
     return float(min(answered, default=first["seconds"]) - first["seconds"])
 
 
-def _summarize_usage(samples: list[dict[str, int]]) -> dict[str, list[int]]:
+def _summarize_resource_usage(samples: list[dict[str, int]]) -> dict[str, list[int]]:
     """Return the median resource usage in each quarter of the run."""
     if not (size := len(samples) // 4):
         return {}

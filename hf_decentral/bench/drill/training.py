@@ -19,8 +19,11 @@ import transformers
 _VOCABULARY, _CONTEXT, _ROWS, _HELD_OUT = 256, 16, 20_000, 128
 
 
-class Reporter(transformers.TrainerCallback, logging.Handler):
-    """Reports each step to the drill and waits for its answer, so faults hit the same step under any load."""
+class StepReporterCallback(transformers.TrainerCallback, logging.Handler):
+    """Reports each training step to the process that injects faults, and waits for its answer.
+
+    Faults therefore hit the same step under any load.
+    """
 
     def __init__(self, folder: str, slot: int, sleep: float) -> None:
         logging.Handler.__init__(self)
@@ -28,13 +31,15 @@ class Reporter(transformers.TrainerCallback, logging.Handler):
         self._drill = Client(f"{folder}/socket") if os.environ.get("LOCAL_RANK", "0") == "0" else None
 
     def report(self, event: str, **details: Any) -> None:
-        """Send an event, from the first process of the host."""
+        """Send an event to the fault-injecting process, and wait for its answer (local rank 0 only)."""
         if self._drill is not None:
             self._drill.send_bytes(json.dumps({"event": event, "slot": self._slot, **details}).encode())
             self._drill.recv_bytes()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Report a change of the group."""
+        """Forward a log record about an elastic event, such as a change of members, to the process that
+        injects faults.
+        """
         if hasattr(record, "event"):
             self.report(record.event, message=record.getMessage())
 
@@ -64,9 +69,9 @@ def make_markov_dataset(count: int, seed: int) -> Any:
 
 
 def main(folder: str, slot: int, drill: dict[str, Any]) -> None:
-    """Train, evaluate and save as any script would."""
+    """Train, evaluate and save a tiny GPT-2 with the stock Trainer, as one host of a fault-injection test."""
     library: Any = sys.modules["transformers"]
-    reporter = Reporter(folder, slot, drill["sleep"])
+    reporter = StepReporterCallback(folder, slot, drill["sleep"])
     logging.getLogger("hf_decentral.elastic").addHandler(reporter)
     library.set_seed(drill["seed"])
     config = library.GPT2Config(
