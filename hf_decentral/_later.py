@@ -7,19 +7,19 @@ from importlib import import_module
 from typing import Any
 
 
-def make_lazy_getattr(package: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
+def make_lazy_getattr(package: str, submodules: Mapping[str, str]) -> Callable[[str], Any]:
     """Return a module-level ``__getattr__`` that imports each name on first access.
 
     Args:
         package: the package's ``__name__``.
-        homes: maps each name to the submodule that defines it, or to "" if the name is a submodule itself.
+        submodules: the submodule that defines each name, or "" if the name is a submodule itself.
     """
 
     def import_name(name: str) -> Any:
-        if name not in homes:
+        if name not in submodules:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        if not homes[name]:
+        if not submodules[name]:
             return import_module(f"{package}.{name}")
-        return getattr(import_module(f"{package}.{homes[name]}"), name)
+        return getattr(import_module(f"{package}.{submodules[name]}"), name)
 
     return import_name

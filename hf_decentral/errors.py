@@ -81,7 +81,9 @@ class PeerLost(DecentralizedError, RuntimeError):
 
 
 class LeftBehind(PeerLost):
-    """The other hosts have continued without this one, which must join them again."""
+    """Raised in a fault-tolerant run when the other hosts have continued without this one, so that it must
+    rejoin.
+    """
 
 
 class LaunchError(DecentralizedError, RuntimeError):
@@ -93,7 +95,9 @@ class CheckpointError(DecentralizedError, RuntimeError):
 
 
 def restore_error(kind: type[DecentralizedError], text: str) -> DecentralizedError:
-    """Rebuild an error from its formatted message, without calling ``__init__``."""
+    """Rebuild an error of class ``kind`` from its formatted message, for unpickling; ``__init__`` is
+    skipped.
+    """
     error = kind.__new__(kind)
     error.args = (text,)
     return error
@@ -105,7 +109,9 @@ def get_expectation(error: DecentralizedError) -> str:
 
 
 def _format_sentence(part: str) -> str:
-    """Capitalize a part of a message, unless it starts with code such as ``lr=0``, and add a full stop."""
+    """Format one line of an error message as a sentence: add a full stop, and capitalize it unless it starts
+    with code such as ``lr=0``.
+    """
     first = part.split(maxsplit=1)[0] if part.strip() else ""
     begun = part[0].upper() + part[1:] if first.rstrip(".,;:?").isalpha() else part
     return begun if begun.endswith("?") else f"{begun.rstrip('.')}."
@@ -146,15 +152,17 @@ def no_traceback() -> Iterator[None]:
     except DecentralizedError as error:
         sys.last_value = error  # as for an uncaught error: exit handlers can tell that the run failed
         rank = os.environ.get("RANK", "0")
-        reporter = _elect_reporter(str(error), rank)
+        reporter = _elect_reporting_rank(str(error), rank)
         message = str(error) if reporter == rank else f"the same as worker {reporter}"
         sys.exit(f"{type(error).__name__} (worker {rank}): {message}")
     except KeyboardInterrupt:
         sys.exit(130)
 
 
-def _elect_reporter(message: str, rank: str) -> str:
-    """Return the rank that raised this message first, or ``rank`` itself if there is no process group."""
+def _elect_reporting_rank(message: str, rank: str) -> str:
+    """Return the rank that prints an error which several workers raise: the first one to register ``message``
+    in the process group's store, or ``rank`` itself if there is no process group.
+    """
     distributed = sys.modules.get("torch.distributed")  # not imported for an error of the command line
     if distributed is None or not distributed.is_available() or not distributed.is_initialized():
         return rank
@@ -205,7 +213,9 @@ def checkpoint_mismatch_error(saved: str, expected: str) -> MismatchError:
 
 
 def refer_to_worker(reporter: int, error: DecentralizedError) -> None:
-    """Shorten an error that several workers share to its first line and a pointer to worker ``reporter``."""
+    """Shorten an error's message in place to its first line and a note that worker ``reporter`` prints the
+    full text, so that the log does not repeat it for every worker.
+    """
     error.args = (f"{str(error).splitlines()[0]} The error of worker {reporter} says what to do.",)
 
 
@@ -232,7 +242,9 @@ def worker_mismatch_error(subject: str, majority: str, others: dict[int, str]) -
 
 
 def missing_flag_error(flag: str, why: str) -> SettingsError:
-    """Return the error for a missing flag that the planner needs for its prediction."""
+    """Return the error for a command-line flag that is missing but needed to predict step times; ``why`` says
+    what for.
+    """
     return SettingsError(
         f"no {flag} was given",
         f"it is needed {why}",

@@ -56,7 +56,7 @@ def read_config_value(path: Path, warn: Callable[[str], None] = logger.warning) 
     repeated: list[str] = []
 
     def build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        repeated.extend(_describe_repeats(path, (key for key, _ in pairs)))
+        repeated.extend(_describe_duplicate_keys(path, (key for key, _ in pairs)))
         return dict(pairs)
 
     try:
@@ -70,7 +70,7 @@ def read_config_value(path: Path, warn: Callable[[str], None] = logger.warning) 
         except (yaml.YAMLError, LookupError, AttributeError) as error:  # the last two: `!!bool maybe`
             raise ValueError(f"no valid YAML: {' '.join(str(error).split())}") from error
     else:
-        _list_values(content)
+        _list_nested_values(content)
         for message in repeated:
             warn(message)
     return content
@@ -122,16 +122,18 @@ def _compose_yaml(
         raise ValueError(f"no valid YAML{hint}: {' '.join(cause.split())}") from error
     if root is None:
         raise ValueError("it is empty")
-    for node in dict.fromkeys(_list_values(root)):
+    for node in dict.fromkeys(_list_nested_values(root)):
         if isinstance(node, yaml.MappingNode):
             keys = (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode))
-            for message in _describe_repeats(path, keys):
+            for message in _describe_duplicate_keys(path, keys):
                 warn(message)
     return root
 
 
-def _list_values(root: Any) -> list[Any]:
-    """Return all values below a YAML node or in parsed JSON, and enforce the limits on depth and number."""
+def _list_nested_values(root: Any) -> list[Any]:
+    """Return every value nested in a YAML node or in parsed JSON; raise ValueError if they are too deep or
+    too many.
+    """
     values, level = [root], [root]
     for _ in range(MAX_DEPTH + 1):
         start = len(values)
@@ -154,7 +156,7 @@ def _list_children(value: Any) -> list[Any]:
     return value if isinstance(value, list) else []
 
 
-def _describe_repeats(path: Path, keys: Iterable[str]) -> list[str]:
+def _describe_duplicate_keys(path: Path, keys: Iterable[str]) -> list[str]:
     return [
         f"{key} appears {count} times in {path}; only the last one is used."
         for key, count in Counter(keys).items()

@@ -11,7 +11,9 @@ logger = logging.getLogger(__name__)
 
 
 def show(line: str) -> None:
-    """Show a line through logging if that is configured, and otherwise on standard error."""
+    """Print a status line for the user: through ``logging`` if INFO is enabled, and otherwise on standard
+    error.
+    """
     if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
         logger.info(line)
     else:

@@ -17,7 +17,8 @@ R = TypeVar("R")
 
 
 class Table(dict[str, R]):
-    """A dict of rows by name. An unknown name raises a SettingsError that suggests the nearest one.
+    """A registry of the choices for one setting, such as all topologies, as a dict by name. An unknown name
+    raises a SettingsError that suggests the nearest one.
 
     Args:
         kind: what error messages call a row, such as ``"topology"``.
@@ -36,15 +37,16 @@ class Table(dict[str, R]):
         return sorted(self)
 
 
-def import_object(home: str) -> Any:
+def import_object(path: str) -> Any:
     """Import and return the object at a dotted path; a leading dot means ``hf_decentral``."""
-    module, _, name = home.rpartition(".")
+    module, _, name = path.rpartition(".")
     return getattr(import_module(module, "hf_decentral"), name)
 
 
 @dataclass(frozen=True)
 class Row:
-    """One row of a :class:`Table`.
+    """One choice in a :class:`Table`, such as a topology or an optimizer: how to build it, and its
+    description.
 
     Attributes:
         home: the function or class that builds it, or its dotted path, which is imported on first use:
@@ -60,19 +62,21 @@ class Row:
 
     @property
     def make(self) -> Callable[..., Any]:
-        """The function or class that builds this row's object from the arguments in parentheses."""
+        """The function or class that builds this entry's object, imported on first use."""
         return import_object(self.home) if isinstance(self.home, str) else self.home
 
 
 class Call(NamedTuple):
-    """A parsed name with its arguments, which are calls or constants; None if it has no parentheses."""
+    """A parsed expression such as ``top_k(0.01)``: its name and its arguments, which are constants or nested
+    expressions. ``arguments`` is None if there are no parentheses.
+    """
 
     name: str
     arguments: tuple[Any, ...] | None = None
 
 
 def parse(text: str) -> Call:
-    """Parse an expression such as ``"choco(top_k(0.01), 0.5)"``.
+    """Parse an expression such as ``"choco(top_k(0.01), 0.5)"`` into its name and arguments.
 
     Raises:
         ValueError: the text is not a name with optional arguments.

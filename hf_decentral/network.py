@@ -97,7 +97,8 @@ def gloo_binds_loopback() -> bool:
 
 
 def choose_interface() -> None:
-    """Bind gloo and NCCL to the interface that leads to the first host, in a worker of several hosts.
+    """Set the environment variables that bind gloo and NCCL to the network interface that reaches
+    ``MASTER_ADDR``. Do nothing in a single-host run.
 
     An interface that the user has set is kept. If it is a single one, the other backend uses it too.
     """
@@ -137,7 +138,9 @@ def _find_interface_to(first_host: str) -> str | None:
 
 
 def _find_launcher_address() -> str | None:
-    """Return the address at which the other hosts' launchers are connected to ours, the parent process."""
+    """Return this host's IP address that other hosts can reach, read from the TCP connections of the launcher
+    (a parent process); None if it has no such connection.
+    """
     for parent in psutil.Process().parents():
         # psutil 6 renamed the method.
         connections = (getattr(parent, "net_connections", None) or parent.connections)("tcp")
@@ -151,7 +154,7 @@ def _find_launcher_address() -> str | None:
 
 
 def _find_default_interface() -> str | None:
-    """Return the interface of the widest route, which is the default route if there is one."""
+    """Return the network interface of the default route, or else of the route with the shortest prefix."""
     routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
     widest = min(routes, key=lambda route: (int(route[7], 16).bit_count(), int(route[6])), default=None)
     return None if widest is None else widest[0]

@@ -23,7 +23,9 @@ _FIXED_COLOURS = {
 
 
 def assign_colours(methods: Iterable[str]) -> dict[str, str]:
-    """Assign a colour to each method; well-known methods come first and keep theirs in all plots."""
+    """Return a plot colour for each training method's name; well-known methods have the same colour in all
+    plots.
+    """
     chosen: dict[str, str] = {}
     for method in sorted(dict.fromkeys(methods), key=lambda method: method not in _FIXED_COLOURS):
         own = _FIXED_COLOURS.get(method) or _FIXED_COLOURS.get(method.partition("+")[0], "C0")

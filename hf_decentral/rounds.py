@@ -22,7 +22,9 @@ _NEGLIGIBLE = 1e-15  # a smaller weight is rounding error
 
 
 class Order(Enum):
-    """The order of a round's averaging and the local optimizer step."""
+    """When workers average their parameters relative to the local optimizer step: during it (AWC,
+    adapt-while-combine), after it (ATC, adapt-then-combine) or before it (CTA, combine-then-adapt).
+    """
 
     AWC = "awc"  # adapt while combine: the exchange overlaps with forward and backward
     ATC = "atc"  # adapt then combine: x <- M (x + u)
@@ -30,13 +32,16 @@ class Order(Enum):
 
     @property
     def least_delay(self) -> int:
-        """The minimum number of local steps for which an exchange is in flight."""
+        """The minimum number of optimizer steps between sending parameters and applying their average: 1 for
+        adapt-while-combine, else 0.
+        """
         return 1 if self is Order.AWC else 0
 
 
 @dataclass(frozen=True)
 class Round:
-    """The mixing weights of one exchange among ``W`` workers.
+    """One round of gossip among ``W`` workers, as a sparse mixing matrix: whose parameters each worker
+    receives, and with which weights it sums them.
 
     Attributes:
         rows: for each receiving worker its ``(sender, weight)`` pairs, senders ascending, own weight
@@ -52,7 +57,9 @@ class Round:
 
     @staticmethod
     def average(groups: Iterable[Sequence[int]], workers: int) -> Round:
-        """Return the round in which each group takes its exact mean; other workers keep their parameters."""
+        """Return the round in which the workers of each group average their parameters; all others keep their
+        own.
+        """
         rows: list[Row] = [((i, 1.0),) for i in range(workers)]
         for group in groups:
             row = tuple((j, 1.0 / len(group)) for j in sorted(group))
@@ -62,7 +69,9 @@ class Round:
 
     @staticmethod
     def from_matrix(weights: Tensor) -> Round:
-        """Return the round of a ``[W, W]`` mixing matrix; entries that are exactly zero are no edges."""
+        """Build a round from a dense ``[W, W]`` mixing matrix; workers with a weight of exactly zero do not
+        communicate.
+        """
         return Round(
             tuple(tuple((j, float(w)) for j, w in enumerate(row) if w != 0.0) for row in weights.tolist())
         )
@@ -84,7 +93,9 @@ class Round:
 
     @cached_property
     def groups(self) -> tuple[tuple[int, ...], ...] | None:
-        """The groups of two or more workers that take their mean; None if the round has other weights."""
+        """The groups of two or more workers that average with equal weights, as in an All-Reduce; None if the
+        round does not consist of such groups.
+        """
         members: dict[Row, list[int]] = {}
         for i, row in enumerate(self.rows):
             members.setdefault(row, []).append(i)
@@ -128,7 +139,9 @@ class Round:
 
     @cached_property
     def swaps(self) -> tuple[Round, ...]:
-        """One round for each of :attr:`matchings`, in which a worker receives only its partner's values."""
+        """This round split into pairwise exchanges: one round for each set of disjoint pairs in
+        :attr:`matchings`, in which partners swap their values.
+        """
         rounds = []
         for pairs in self.matchings:
             rows: list[Row] = [((i, 1.0),) for i in range(self.workers)]
@@ -165,7 +178,8 @@ class Round:
         return dense
 
     def without(self, dead: Iterable[int]) -> Round:
-        """Return this round without the ``dead`` workers; a doubly stochastic round stays so.
+        """Return this round with the ``dead`` workers removed and their weights redistributed among the
+        others; a doubly stochastic round stays so.
 
         If the round consists of group means, the survivors of each group take their mean. Otherwise a
         survivor loses weight from its row (what it received from the dead) and from its column (what it sent

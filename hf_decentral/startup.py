@@ -36,7 +36,7 @@ ACCELERATE_SWITCHES = frozenset(
 )
 
 
-class Command(NamedTuple):
+class PythonCommand(NamedTuple):
     """The parsed command line of a Python interpreter that runs a script or a module."""
 
     flags: list[str]
@@ -45,9 +45,11 @@ class Command(NamedTuple):
     arguments: list[str]
 
 
-def parse_command(words: Sequence[str]) -> Command | None:
-    """Split the arguments of a Python interpreter; return None for ``-c`` and standard input."""
-    flags, rest = [], list(words)
+def parse_python_command(argv: Sequence[str]) -> PythonCommand | None:
+    """Parse ``python``'s arguments into interpreter flags, script or module, and script arguments; return
+    None for ``-c`` and standard input.
+    """
+    flags, rest = [], list(argv)
     while rest and rest[0].startswith("-") and rest[0] != "-":
         word = rest.pop(0)
         option = re.fullmatch(r"(-[a-zA-Z]*?)([cmWX])(.*)", word, re.S)
@@ -60,9 +62,9 @@ def parse_command(words: Sequence[str]) -> Command | None:
             return None
         value = value or rest.pop(0)
         if letter == "m":
-            return Command(flags + [before] * (before != "-"), True, value, rest)
+            return PythonCommand(flags + [before] * (before != "-"), True, value, rest)
         flags += [before + letter, value]
-    return Command(flags, False, rest[0], rest[1:]) if rest and rest[0] != "-" else None
+    return PythonCommand(flags, False, rest[0], rest[1:]) if rest and rest[0] != "-" else None
 
 
 # ---- the file of `accelerate launch` ----
@@ -93,10 +95,10 @@ def _parents() -> list[tuple[list[str], Path]]:
     return found
 
 
-def _extract_launcher_flags(words: Sequence[str]) -> list[str] | None:
+def _extract_launcher_flags(argv: Sequence[str]) -> list[str] | None:
     """Return what follows ``accelerate launch`` on a command line, or None for another program."""
-    for k, word in enumerate(words[:5]):
-        program, rest = Path(word).name.removesuffix(".exe"), list(words[k + 1 :])
+    for k, word in enumerate(argv[:5]):
+        program, rest = Path(word).name.removesuffix(".exe"), list(argv[k + 1 :])
         if program == "accelerate" or word == "accelerate.commands.accelerate_cli":
             return rest[1:] if rest[:1] == ["launch"] else None
         module = word.replace("\\", "/").removesuffix(".py").replace("/", ".")
@@ -133,7 +135,9 @@ def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
 
 
 def mark_running() -> None:
-    """Mark this worker as redirected, so that the hook skips its child processes unless they are workers."""
+    """Record in the environment that this worker already runs under ``hf_decentral.run``, so that the
+    start-up hook restarts neither it nor its helper processes.
+    """
     os.environ[_MARKER] = _get_worker_id()
 
 
@@ -162,27 +166,37 @@ def _has_decentral_settings() -> bool:
     return any(text is None or _SETTING.search(text) for text in texts)
 
 
-def _uses_package(command: Command) -> bool:
-    """Return whether a script sets up decentralized training by itself, and so needs no patches."""
+def _sets_up_training_itself(command: PythonCommand) -> bool:
+    """Return whether the command's script imports hf_decentral and sets up training itself, so that the
+    start-up hook must leave it alone.
+    """
     source = "" if command.is_module else _read_text(command.program) or ""
     return bool(_OWN_IMPORT.search(source) and _OWN_SETUP.search(source))
 
 
-def _is_spawned_by_script(command: Command) -> bool:
-    """Return whether the script spawned this worker, as Lightning does. Worker 0 then had no hook."""
+def _is_spawned_by_script(command: PythonCommand) -> bool:
+    """Return whether the training script itself, not a launcher, started this worker, as Lightning does.
+    Worker 0 then runs without the start-up hook.
+    """
     parents = [] if "TORCHELASTIC_RUN_ID" in os.environ else _parents()
-    first = parse_command(parents[0][0][1:]) if parents else None
+    first = parse_python_command(parents[0][0][1:]) if parents else None
     return first is not None and Path(first.program).name == Path(command.program).name
 
 
-def redirect(words: Sequence[str]) -> list[str] | None:
-    """Return the interpreter arguments that restart this process through ``hf_decentral.run``, or None."""
+def redirect(argv: Sequence[str]) -> list[str] | None:
+    """Return the interpreter arguments that restart this process through ``hf_decentral.run``; None if it
+    should run unchanged.
+    """
     if os.environ.get(SWITCH, "").lower() in ("0", "false", "no", "off"):
         return None
-    command = parse_command(words)
+    command = parse_python_command(argv)
     if command is None or _NOT_TRAINING.match(Path(command.program).name):
         return None
-    if os.environ.get(_MARKER) == _get_worker_id() or not _has_decentral_settings() or _uses_package(command):
+    if (
+        os.environ.get(_MARKER) == _get_worker_id()
+        or not _has_decentral_settings()
+        or _sets_up_training_itself(command)
+    ):
         return None
     named = [*["-m"] * command.is_module, command.program]
     if _is_spawned_by_script(command):

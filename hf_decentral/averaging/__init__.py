@@ -26,8 +26,10 @@ if TYPE_CHECKING:
     )
 
 
-def _make_alias(text: str) -> Callable[..., Averaging]:
-    """Return a builder for an alias of the expression ``text``; its arguments fill the braces."""
+def _make_alias_builder(text: str) -> Callable[..., Averaging]:
+    """Return a function that builds the averaging method which a short name stands for. ``text`` is a
+    template such as ``"choco(top_k({}), {})"``, filled with the function's arguments.
+    """
     return lambda *numbers: build(text.format(*numbers))
 
 
@@ -49,7 +51,9 @@ TABLE = Table(
             "gradients at a running mean of the iterates; twice the bytes: anytime(power)",
             (1.0,),
         ),
-        "bf16": Entry(_make_alias("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"),
+        "bf16": Entry(
+            _make_alias_builder("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"
+        ),
         "blend": Entry(
             ".averaging.anchored.blend",
             "fragments in turn, blended with their average: blend(fragments, keep)",
@@ -86,17 +90,20 @@ TABLE = Table(
             "an outer step with Nesterov momentum: diloco([codec,] rate, momentum)",
             (0.7, 0.9),
         ),
-        "fp16": Entry(_make_alias("deepsqueeze(fp16)"), "parameters in float16, with error feedback"),
+        "fp16": Entry(_make_alias_builder("deepsqueeze(fp16)"), "parameters in float16, with error feedback"),
         "gradient_tracking": Entry(
             ".averaging.gradient_tracking.gradient_tracking",
             "steps along an estimate of the mean gradient; twice the bytes",
         ),
-        "int4": Entry(_make_alias("choco(int4)"), "differences in 4 bits, one scale per 128 elements"),
+        "int4": Entry(
+            _make_alias_builder("choco(int4)"), "differences in 4 bits, one scale per 128 elements"
+        ),
         "int8": Entry(
-            _make_alias("deepsqueeze(int8)"), "8 bits, one scale per 128 elements, with error feedback"
+            _make_alias_builder("deepsqueeze(int8)"),
+            "8 bits, one scale per 128 elements, with error feedback",
         ),
         "low_rank": Entry(
-            _make_alias("choco(low_rank({}), {})"),
+            _make_alias_builder("choco(low_rank({}), {})"),
             "low-rank approximations of the differences: low_rank(rank, gamma)",
             (4, 0.2),
         ),
@@ -148,7 +155,7 @@ TABLE = Table(
             (8, 0.5),
         ),
         "random_k": Entry(
-            _make_alias("choco(random_k({}), {})"),
+            _make_alias_builder("choco(random_k({}), {})"),
             "a random slice of the differences: random_k(fraction, gamma)",
             (0.1, 0.1),
         ),
@@ -174,7 +181,7 @@ TABLE = Table(
             (4, 0.7, 0.9, 0.5),
         ),
         "top_k": Entry(
-            _make_alias("choco(top_k({}), {})"),
+            _make_alias_builder("choco(top_k({}), {})"),
             "the largest differences: top_k(fraction, gamma)",
             (0.05, 0.1),
         ),
@@ -223,13 +230,15 @@ def build(name: str) -> Averaging:
         call = parse(name)
     except ValueError:
         raise _wrong_arguments_error(name, base_name, row.defaults) from None
-    call, options = _split_codec(name, call)
+    call, options = _extract_codec_argument(name, call)
     method: Averaging = row.make(*_resolve_arguments(name, call, row.defaults), **options)
     return method
 
 
-def _split_codec(text: str, call: Call) -> tuple[Call, dict[str, Any]]:
-    """Return the call without its optional codec, and that codec as a keyword argument."""
+def _extract_codec_argument(text: str, call: Call) -> tuple[Call, dict[str, Any]]:
+    """Separate the optional codec from the numeric arguments of a parsed expression such as
+    ``diloco(int4, 0.7)``. Return the expression without it, and ``{"codec": ...}`` or ``{}``.
+    """
     given, allowed = call.arguments or (), OPTIONAL_CODECS.get(call.name)
     named = [value for value in given if isinstance(value, Call)]
     if not allowed or not named:
@@ -254,7 +263,7 @@ def _resolve_arguments(text: str, call: Call, defaults: tuple[Any, ...]) -> list
             codec = given[k] if k < len(given) else Call(default)
             if not isinstance(codec, Call):
                 raise _wrong_arguments_error(text, call.name, defaults)
-            row = _get_codec_row(text, codec.name)
+            row = _get_codec_entry(text, codec.name)
             numbers = _resolve_arguments(text, codec, row.defaults)
             values.append(row.make(*numbers))
             gamma = row.gamma(*numbers)
@@ -270,21 +279,23 @@ def _resolve_arguments(text: str, call: Call, defaults: tuple[Any, ...]) -> list
                 "parameters, or the weights of push-sum",
                 "write 'choco(int8)' or 'deepsqueeze(int8)', which feed the error back",
             )
-    if len(given) > len(defaults) or not all(map(_matches_default, values, defaults)):
+    if len(given) > len(defaults) or not all(map(_has_type_of_default, values, defaults)):
         raise _wrong_arguments_error(text, call.name, defaults)
     return [
         int(value) if type(default) is int else value for value, default in zip(values, defaults, strict=True)
     ]
 
 
-def _matches_default(value: Any, default: Any) -> bool:
-    """Return whether an argument has the type of its default; a codec has been checked already."""
+def _has_type_of_default(value: Any, default: Any) -> bool:
+    """Return whether an argument of an averaging expression is a number of the same kind as its default.
+    Codec arguments always pass, since they are checked elsewhere.
+    """
     if isinstance(default, str):
         return True
     return type(value) in (int, float) and isfinite(value) and (type(default) is not int or value % 1 == 0)
 
 
-def _get_codec_row(text: str, name: str) -> codecs.Row:
+def _get_codec_entry(text: str, name: str) -> codecs.Row:
     if name in TABLE and name != "plain" and name not in codecs.TABLE:
         raise SettingsError(
             f"averaging={text!r} was given, with the method {name!r} in the place of a codec",

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
-from hf_decentral.averaging.vectors import add_scaled_, get_scratch, make_prepare
+from hf_decentral.averaging.vectors import add_scaled_, get_scratch, make_state_initializer
 from hf_decentral.errors import SettingsError, out_of_range
 from hf_decentral.rounds import Round, Row
 from hf_decentral.transport.wire import Send
@@ -20,7 +20,8 @@ logger = logging.getLogger(__name__)
 
 
 def al_dsgd(best: float, degree: float) -> Averaging:
-    """Return AL-DSGD (He et al. 2024, arXiv 2405.11389), which pulls workers towards adjacent leaders.
+    """Return the averaging method AL-DSGD (He et al. 2024, arXiv 2405.11389), which also pulls each worker
+    towards two leaders: its neighbour of lowest loss and its neighbour of highest degree.
 
     ``x <- M (x + u - lr best (x - x_b) - lr degree (x - x_d))``; the pulls use the parameters from before the
     local update ``u``.
@@ -48,8 +49,10 @@ def al_dsgd(best: float, degree: float) -> Averaging:
                 state.scratch["everybody"] = Round.average([range(round.workers)], round.workers)
             losses = yield Send(state.scratch["everybody"], _pack_losses(x, round.workers, state))
             ranks = [loss if isfinite(loss) else inf for loss in losses[0].tolist()]
-            pull = _build_pull_round(
-                _find_leaders(round, ranks), _find_degree_leaders(round, state), best / strength
+            pull = _build_leader_round(
+                _find_best_neighbours(round, ranks),
+                _find_highest_degree_neighbours(round, state),
+                best / strength,
             )
             if not pull.idle:
                 leader_params = yield Send(pull, before, into=get_scratch(state, "there", x))
@@ -63,14 +66,18 @@ def al_dsgd(best: float, degree: float) -> Averaging:
         before.copy_(averaged)
         return averaged
 
-    return Averaging(exchange, make_prepare(before=True), needs(orders("atc")), informed=True, delays=False)
+    return Averaging(
+        exchange, make_state_initializer(before=True), needs(orders("atc")), informed=True, delays=False
+    )
 
 
-def _pack_losses(x: Tensor, workers: int, state: State) -> Tensor:
-    """Return the local workers' losses ``[w, W]``, each in its own column so that a mean gathers them."""
+def _pack_losses(x: Tensor, num_workers: int, state: State) -> Tensor:
+    """Return the payload that shares all workers' losses in one All-Reduce: a row for each local worker, with
+    its loss in the column of its index and zeros elsewhere.
+    """
     here, loss = state.local.workers, state.local.loss
     payload: Tensor = state.scratch.setdefault(
-        "losses", x.new_zeros((len(here), workers), dtype=torch.float32)
+        "losses", x.new_zeros((len(here), num_workers), dtype=torch.float32)
     )
     if loss is None:
         _warn_missing_loss()
@@ -94,32 +101,38 @@ def _warn_missing_loss() -> None:
     )
 
 
-def _find_leaders(round: Round, ranks: Sequence[float]) -> list[int]:
-    """Return each worker's leader: its sender of lowest rank, or itself if none ranks lower."""
+def _find_best_neighbours(round: Round, scores: Sequence[float]) -> list[int]:
+    """Return, for each worker, the neighbour with the lowest score (such as the loss), or the worker itself
+    if no neighbour's is lower.
+    """
     best: dict[int, int] = {}  # a row object shared by a group is scanned once
     leaders = []
     for i, row in enumerate(round.rows):
         if id(row) not in best:
-            best[id(row)] = min((j for j, _ in row), key=lambda j: (ranks[j], j))
+            best[id(row)] = min((j for j, _ in row), key=lambda j: (scores[j], j))
         leader = best[id(row)]
-        leaders.append(leader if ranks[leader] < ranks[i] else i)
+        leaders.append(leader if scores[leader] < scores[i] else i)
     return leaders
 
 
-def _find_degree_leaders(round: Round, state: State) -> list[int]:
-    """Return each worker's leader by degree, that is, by number of senders."""
+def _find_highest_degree_neighbours(round: Round, state: State) -> list[int]:
+    """Return, for each worker, its neighbour with the most incoming edges, or the worker itself if none has
+    more.
+    """
     cached = state.scratch.get("connected")
     if cached is None or cached[0] is not round:
         degrees = [-float(sum(j != i for j, _ in row)) for i, row in enumerate(round.rows)]
-        cached = state.scratch["connected"] = round, _find_leaders(round, degrees)
+        cached = state.scratch["connected"] = round, _find_best_neighbours(round, degrees)
     leaders: list[int] = cached[1]
     return leaders
 
 
-def _build_pull_round(best: Sequence[int], connected: Sequence[int], share: float) -> Round:
-    """Return the round in which each worker weights its best leader by ``share``, its other by the rest."""
+def _build_leader_round(loss_leaders: Sequence[int], degree_leaders: Sequence[int], share: float) -> Round:
+    """Return the round in which each worker receives a mix of two neighbours' parameters: ``share`` from the
+    one with the lowest loss, and the rest from the one with the highest degree.
+    """
     rows: list[Row] = []
-    for b, d in zip(best, connected, strict=True):
+    for b, d in zip(loss_leaders, degree_leaders, strict=True):
         weights = {b: share} if b != d else {b: 1.0}
         weights.setdefault(d, 1.0 - share)
         rows.append(tuple(sorted((j, weight) for j, weight in weights.items() if weight)))

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_own_momentum, needs, orders
-from hf_decentral.averaging.vectors import check_decay, get_scratch, get_state_dtype
+from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_without_momentum, needs, orders
+from hf_decentral.averaging.vectors import check_decay_factors, get_scratch, get_state_dtype
 from hf_decentral.codecs.base import Span
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -30,7 +30,7 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
         beta1, beta2: decay of the first and of the second moment.
         least: the lower bound and initial value of ``u``.
     """
-    check_decay(beta1=beta1, beta2=beta2)
+    check_decay_factors(beta1=beta1, beta2=beta2)
     if not least > 0:
         raise out_of_range("least", least, "more than 0", "1e-6 is the default")
 
@@ -62,7 +62,7 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
     return Averaging(
         exchange,
         prepare,
-        needs(orders("awc"), check_sgd_own_momentum),
+        needs(orders("awc"), check_sgd_without_momentum),
         gradient=gradient,
         single=True,
         delays=False,

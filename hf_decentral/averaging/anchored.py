@@ -8,15 +8,22 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, mean_of_all, needs, orders, plain
-from hf_decentral.averaging.outer import build_fragment_method, diloco, prepare_anchor
-from hf_decentral.averaging.vectors import add_scaled_, check_decay, check_fraction, get_scratch, reset_state
+from hf_decentral.averaging.outer import build_slicewise_averaging, diloco, init_outer_optimizer_state
+from hf_decentral.averaging.vectors import (
+    add_scaled_,
+    check_decay_factors,
+    check_fraction,
+    get_scratch,
+    reset_state,
+)
 from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
 
 
 def blend(fragments: int, keep: float) -> Averaging:
-    """Return the method ``x <- keep x + (1 - keep) average(sent)``, on one fragment per round.
+    """Return an averaging method that averages one slice (fragment) of the parameters per round, and blends
+    the result into the local values: ``x <- keep x + (1 - keep) average(sent)``.
 
     Args:
         fragments: number of equal parts of each bucket, which are averaged in turn.
@@ -24,11 +31,12 @@ def blend(fragments: int, keep: float) -> Averaging:
     """
     if not 0 <= keep < 1:
         raise out_of_range("keep", keep, "0 or more and below 1", "0 takes the average as it is")
-    return build_fragment_method(fragments, keep)
+    return build_slicewise_averaging(fragments, keep)
 
 
 def pullback(alpha: float, beta: float) -> Averaging:
-    """Return Overlap Local-SGD (arXiv 2002.09539), which pulls the workers towards an anchor.
+    """Return the averaging method Overlap Local-SGD (arXiv 2002.09539), which pulls each worker's parameters
+    ``x`` towards a shared model ``z`` (the anchor) that follows their mean with momentum ``v``.
 
     ``v <- beta v + mean(sent) - z;  z += v;  x += alpha (z - x)``
 
@@ -37,7 +45,7 @@ def pullback(alpha: float, beta: float) -> Averaging:
         beta: momentum of the anchor ``z``.
     """
     check_fraction(alpha=alpha)
-    check_decay(beta=beta)
+    check_decay_factors(beta=beta)
 
     def land(x: Tensor, arrived: Tensor, state: State) -> None:
         anchor, velocity = state["anchor"], state["momentum"].mul_(beta)
@@ -47,11 +55,12 @@ def pullback(alpha: float, beta: float) -> Averaging:
         x.copy_(torch.where(x == anchor, anchor, anchor + (1 - alpha) * (x - anchor)))
 
     check = needs(orders("atc"), mean_of_all)
-    return Averaging(plain, prepare_anchor, check, land=land, joins=False, restart=reset_state)
+    return Averaging(plain, init_outer_optimizer_state, check, land=land, joins=False, restart=reset_state)
 
 
 def palsgd(eta: float, rate: float, momentum: float) -> Averaging:
-    """Return DiLoCo with the pull ``x += lr eta (anchor - x)`` after every step.
+    """Return the averaging method PALSGD: DiLoCo that also pulls the parameters ``x`` towards the last
+    synchronized model (the anchor) after every step, by ``x += lr eta (anchor - x)``.
 
     This is the expectation of PALSGD's pull (arXiv 2504.18454), which replaces steps at random.
 

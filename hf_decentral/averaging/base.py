@@ -25,7 +25,9 @@ from hf_decentral.transport.wire import Send
 
 @dataclass
 class Local:
-    """What a method may read about this process's workers and their local step."""
+    """The per-step information that an averaging method may read: this process's worker indices, the learning
+    rate, the losses, and whether the gradients are stale.
+    """
 
     workers: tuple[int, ...] = (0,)  # the worker index of each row
     rate: float | Tensor = 1.0  # the learning rate: a scalar, or `[P]` if parameter groups differ
@@ -36,7 +38,8 @@ class Local:
 
 
 class State(dict[str, Any]):
-    """A method's state for one bucket, kept from round to round.
+    """The state of an averaging method for one bucket of parameters (momentum, residuals, ...), kept between
+    rounds.
 
     The items are saved in checkpoints. They must not be written while an exchange is in flight, so that a
     round can be restarted safely. ``scratch`` holds temporary buffers, and is not saved. The engine updates
@@ -50,7 +53,9 @@ class State(dict[str, Any]):
 
 
 class Joined:
-    """Yielded by a background method to rejoin the main thread, before it writes to ``x`` or state."""
+    """A marker that an averaging method yields to move from the background thread back to the main thread,
+    before it writes to the parameters or its state.
+    """
 
 
 Exchange = Generator["Send | Joined", Any, Tensor]
@@ -58,7 +63,8 @@ Check = Callable[["Plan"], None]
 
 
 def needs(*checks: Check, push: bool = False) -> Check:
-    """Combine several checks into one, for :attr:`Averaging.check`.
+    """Combine an averaging method's requirements on topology, order and optimizer into one validation
+    function, for :attr:`Averaging.check`.
 
     Args:
         checks: functions of the plan that raise a SettingsError; this module has the common ones.
@@ -96,7 +102,9 @@ def plain(x: Tensor, round: Round, state: State) -> Exchange:
 
 @dataclass(frozen=True)
 class Averaging:
-    """An averaging method. Calling it with ``(x, round, state)`` returns a round's :data:`Exchange`."""
+    """An averaging method: the hooks and flags that define what workers send and how they combine it. Calling
+    it with ``(x, round, state)`` returns the generator that runs one round on the parameters ``x``.
+    """
 
     # The generator over `x [W, P]`, a round and the state.
     exchange: Callable[[Tensor, Round, State], Exchange] = plain
@@ -135,17 +143,21 @@ class Averaging:
 
     @property
     def combines(self) -> bool:
-        """Whether it only changes how parameters are sent, so that rules may mix it with other methods."""
+        """Whether this method can be used beside others through per-parameter rules. That holds if it only
+        changes how parameters are sent, and not gradients or steps.
+        """
         hooks = self.gradient, self.measure, self.land
         return not (any(hooks) or self.informed or self.single or self.scales)
 
     @property
     def real(self) -> bool:
-        """Whether it needs real-valued parameters, as do all methods that keep state or change gradients."""
+        """Whether the method rejects complex parameters, as do all that keep state or change gradients."""
         return self.prepare is not None or self.gradient is not None
 
     def __call__(self, x: Tensor, round: Round, state: State) -> Exchange:
-        """Begin a round; in the background, idle rounds and empty buckets need no exchange."""
+        """Return the generator that runs one round on the parameters ``x``. A background method skips rounds
+        without communication, and empty buckets.
+        """
         if self.background and (round.idle or not x.shape[1]):
             return _skip_exchange(x)
         return self.exchange(x, round, state)
@@ -174,12 +186,16 @@ class Plan:
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
 
     def for_rule(self, rule: int) -> Plan:
-        """Return the plan for the parameters of a rule; rule 0 is the default plan."""
+        """Return the plan for the parameters that match the per-parameter averaging rule with this number; 0
+        gives the default plan.
+        """
         return self.others.get(rule, self)
 
     @property
     def extra_delay(self) -> int:
-        """The local steps for which an exchange is in flight, beyond the minimum of its order."""
+        """The number of optimizer steps by which ``delay`` postpones applying an average, beyond the one step
+        (adapt-while-combine) or none that the order needs anyway.
+        """
         return 0 if self.delay is None else self.delay - self.order.least_delay
 
     @property
@@ -215,7 +231,9 @@ class Plan:
 
 
 def orders(*values: str) -> Check:
-    """Return a check that the plan's order is one of ``values``."""
+    """Return a function that raises a SettingsError unless a plan's order of averaging and optimizer step
+    (``"awc"``, ``"atc"`` or ``"cta"``) is among ``values``.
+    """
 
     def check(plan: Plan) -> None:
         if plan.order.value not in values:
@@ -229,8 +247,10 @@ def orders(*values: str) -> Check:
 
 
 def mean_of_all(plan: Plan) -> None:
-    """Check that every round is the mean of all participating workers."""
-    if not _is_mean_of_all(plan.topology):
+    """Check that every round of the plan's topology averages all participating workers equally, as All-Reduce
+    does.
+    """
+    if not _averages_all_workers(plan.topology):
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}",
             "expected rounds that are the mean of all workers, since all of them must hold the same model",
@@ -238,9 +258,9 @@ def mean_of_all(plan: Plan) -> None:
         )
 
 
-def _is_mean_of_all(topology: Topology) -> bool:
+def _averages_all_workers(topology: Topology) -> bool:
     if topology.phases:
-        return all(map(_is_mean_of_all, topology.phases))
+        return all(map(_averages_all_workers, topology.phases))
     groups = {round.groups for round in topology.active()}
     return len(groups) <= 1 and all(group is not None and len(group) == 1 for group in groups)
 
@@ -278,8 +298,10 @@ def check_sgd(plan: Plan) -> None:
         )
 
 
-def check_sgd_own_momentum(plan: Plan) -> None:
-    """Check that the local optimizer is SGD without momentum, for a method that has its own."""
+def check_sgd_without_momentum(plan: Plan) -> None:
+    """Check that the local optimizer is SGD without momentum, for an averaging method that applies momentum
+    itself.
+    """
     check_sgd(plan)
     for group in plan.optimizer.param_groups if plan.optimizer is not None else ():
         if group["momentum"]:
@@ -292,7 +314,9 @@ def check_sgd_own_momentum(plan: Plan) -> None:
 
 
 def check_plain_sgd(plan: Plan) -> None:
-    """Check that the local optimizer is SGD without momentum, for a method that has none either."""
+    """Check that the local optimizer is SGD without momentum, for an averaging method that assumes each
+    update is the learning rate times the gradient.
+    """
     check_sgd(plan)
     for group in plan.optimizer.param_groups if plan.optimizer is not None else ():
         if group["momentum"]:
@@ -306,10 +330,11 @@ def check_plain_sgd(plan: Plan) -> None:
 # ---- errors that methods share ----
 
 
-def oversized_message_error(codec: str, payload_bytes: int, bytes: int) -> SettingsError:
+def oversized_message_error(codec: str, payload_bytes: int, parameter_bytes: int) -> SettingsError:
     """Return the error for a codec whose messages are larger than the uncompressed parameters."""
     return SettingsError(
-        f"codec {codec} was given, which sends {payload_bytes:,} bytes for {bytes:,} bytes of parameters",
+        f"codec {codec} was given, which sends {payload_bytes:,} bytes "
+        f"for {parameter_bytes:,} bytes of parameters",
         "expected one that sends less than the parameters themselves",
         "choose a smaller fraction or rank or another codec, or averaging 'plain'",
     )

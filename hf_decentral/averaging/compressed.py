@@ -15,7 +15,7 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, oversized_message_error
 from hf_decentral.averaging.vectors import check_fraction, get_scratch, get_state_dtype
-from hf_decentral.codecs.base import Codec, Span, split_for_cache, zero_non_finite_
+from hf_decentral.codecs.base import Codec, Span, iter_cache_sized_slices, zero_non_finite_
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -25,7 +25,8 @@ _GAMMA_ADVICE = "leave it out: the default suits the codec"
 
 
 def deepsqueeze(codec: Codec, gamma: float = 1.0) -> Averaging:
-    """Return DeepSqueeze (Tang et al. 2019, arXiv 1907.07346): compressed parameters with error feedback.
+    """Return the averaging method DeepSqueeze (Tang et al. 2019, arXiv 1907.07346), which sends the
+    parameters ``x`` compressed by the codec ``C``, and feeds the error ``d`` back into the next round.
 
     ``v = x + d;  d <- v - C(v);  x_i <- x_i + gamma (sum_j w_ij C_j - C_i)``
 
@@ -39,30 +40,31 @@ def deepsqueeze(codec: Codec, gamma: float = 1.0) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         fitted = cast(Codec, state.scratch["codec"])
-        messages, moved = allocate_scratch(x, fitted, state)
+        messages, moved = get_message_buffers(x, fitted, state)
         moved.copy_(x)
         if "lost" in state:
             moved.add_(state["lost"])
-        encode_rows(fitted, moved, messages, state)
+        encode_worker_messages(fitted, moved, messages, state)
         yield from _exchange_differences(fitted, round, messages, moved)
         if "lost" not in state:
             state["lost"] = torch.zeros_like(moved)
         for own, lost, message, step in zip(x, state["lost"], messages, moved, strict=True):
             fitted.add_(lost.add_(own), message, -1.0)
-            for span in split_for_cache(own):  # each span is still in the cache for the second line
+            for span in iter_cache_sized_slices(own):  # each span is still in the cache for the second line
                 zero_non_finite_(lost[span])
                 own[span].add_(step[span], alpha=gamma)
         state["sent"] = state.get("sent", 0) + 1
         return x
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-        _fit_codec(x, codec, layout, state)
+        _prepare_codec(x, codec, layout, state)
 
     return Averaging(exchange, prepare, background=True, message=count_message_bytes)
 
 
 def choco(codec: Codec, gamma: float) -> Averaging:
-    """Return CHOCO-SGD (Koloskova et al. 2019, arXiv 1902.00340), which sends compressed differences.
+    """Return the averaging method CHOCO-SGD (Koloskova et al. 2019, arXiv 1902.00340), which sends the
+    difference between the parameters ``x`` and the neighbours' copy of them, compressed by the codec ``C``.
 
     ``q = C(x - known);  gap_i += sum_j w_ij q_j - q_i;  known += q;  x += gamma gap``
 
@@ -75,7 +77,7 @@ def choco(codec: Codec, gamma: float) -> Averaging:
     check_fraction(_GAMMA_ADVICE, gamma=gamma)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-        _fit_codec(x, codec, layout, state)
+        _prepare_codec(x, codec, layout, state)
         for round in rounds:
             if not round.idle and f"known {round.key}" not in state:
                 state[f"known {round.key}"] = x.to(get_state_dtype(x), copy=True)
@@ -84,13 +86,13 @@ def choco(codec: Codec, gamma: float) -> Averaging:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         fitted = cast(Codec, state.scratch["codec"])
         known, gap = state[f"known {round.key}"], state[f"gap {round.key}"]
-        messages, moved = allocate_scratch(x, fitted, state)
+        messages, moved = get_message_buffers(x, fitted, state)
         torch.sub(x, known, out=moved)
-        encode_rows(fitted, moved, messages, state)
+        encode_worker_messages(fitted, moved, messages, state)
         yield from _exchange_differences(fitted, round, messages, moved)
         for own, message, row in zip(known, messages, range(len(x)), strict=True):
             fitted.add_(own, message, 1.0)
-            for span in split_for_cache(own):
+            for span in iter_cache_sized_slices(own):
                 x[row, span].add_(gap[row, span].add_(moved[row, span]), alpha=gamma)
         state["sent"] = state.get("sent", 0) + 1
         return x
@@ -103,8 +105,10 @@ def count_message_bytes(x: Tensor, state: State) -> int:
     return cast(Codec, state.scratch["codec"]).size(x.shape[1])
 
 
-def _fit_codec(x: Tensor, codec: Codec, layout: Sequence[Span], state: State) -> None:
-    """Fit the codec to a bucket, and check that it is contractive and saves bytes."""
+def _prepare_codec(x: Tensor, codec: Codec, layout: Sequence[Span], state: State) -> None:
+    """Adapt the codec to a bucket's parameter shapes and store it in ``state``. Raise a SettingsError unless
+    its error is smaller than its input and its messages save bytes.
+    """
     fitted, numel, width = codec.fit(layout), x.shape[1], x.element_size()
     if numel and fitted.contraction(numel) <= 0:
         raise SettingsError(
@@ -119,24 +123,28 @@ def _fit_codec(x: Tensor, codec: Codec, layout: Sequence[Span], state: State) ->
     state.scratch["codec"] = fitted
 
 
-def _exchange_differences(codec: Codec, round: Round, messages: Tensor, moved: Tensor) -> Exchange:
-    """Exchange the messages, and write ``sum_j w_ij C_j - C_i`` to ``moved`` in the background."""
-    yield Send(round, messages, into=moved, codec=codec)
-    for message, row in zip(messages, moved, strict=True):
+def _exchange_differences(codec: Codec, round: Round, messages: Tensor, out: Tensor) -> Exchange:
+    """Exchange compressed messages with the neighbours, and write each worker's consensus update to ``out``:
+    the weighted average of the decoded messages minus its own decoded message.
+    """
+    yield Send(round, messages, into=out, codec=codec)
+    for message, row in zip(messages, out, strict=True):
         codec.add_(row, message, -1.0)
     yield Joined()
-    return moved
+    return out
 
 
-def encode_rows(codec: Codec, x: Tensor, messages: Tensor, state: State) -> None:
-    """Encode each row of ``x`` into its worker's message."""
+def encode_worker_messages(codec: Codec, x: Tensor, messages: Tensor, state: State) -> None:
+    """Compress each local worker's vector, a row of ``x``, into the same row of ``messages``."""
     with record_function("hf_decentral: encode"):
         for row, message in zip(x, messages, strict=True):
             codec.encode(row, message, state.get("sent", 0))
 
 
-def allocate_scratch(x: Tensor, codec: Codec, state: State) -> tuple[Tensor, Tensor]:
-    """Return this process's message buffer ``[W, size]`` and a scratch tensor ``[W, P]``."""
+def get_message_buffers(x: Tensor, codec: Codec, state: State) -> tuple[Tensor, Tensor]:
+    """Return two reusable buffers with a row for each local worker: bytes for the compressed messages, and a
+    float tensor of the shape of ``x``.
+    """
     if "code" not in state.scratch:
         state.scratch["code"] = x.new_zeros((len(x), codec.size(x.shape[1])), dtype=torch.uint8)
     return state.scratch["code"], get_scratch(state, "moved", x)

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, Plan, State, check_static_weights, needs, orders
-from hf_decentral.averaging.vectors import get_scratch, make_prepare
+from hf_decentral.averaging.vectors import get_scratch, make_state_initializer
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -15,7 +15,8 @@ _SLACK = 1e-9
 
 
 def d2() -> Averaging:
-    """Return D2, also called exact diffusion: ``x <- M (h + c);  c <- x - h``.
+    """Return the averaging method D2 (exact diffusion), which corrects the bias that workers with different
+    data cause. With the mixing matrix ``M``: ``x <- M (h + c);  c <- x - h``.
 
     ``h`` are the parameters after the local step of any optimizer, and ``c`` is the correction. For SGD these
     are the iterates of ``x+ = M (2 x - x- - lr (g - g-))`` (Tang et al. 2018, arXiv 1803.07068; Yuan et al.
@@ -23,11 +24,11 @@ def d2() -> Averaging:
     average. The weights must be static, with eigenvalues above -1/3, as in ``lazy(ring)``. ``c`` accumulates
     the rounding error of all rounds, so long runs need float32 or better.
     """
-    check = needs(orders("atc"), check_static_weights, _check_stable)
-    return Averaging(_exchange, make_prepare("correction"), check, joins=False, delays=False)
+    check = needs(orders("atc"), check_static_weights, _check_topology_is_stable)
+    return Averaging(_run_d2_round, make_state_initializer("correction"), check, joins=False, delays=False)
 
 
-def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
+def _run_d2_round(x: Tensor, round: Round, state: State) -> Exchange:
     c = state["correction"]
     payload = get_scratch(state, "payload", x)
     sums = yield Send(round, payload.copy_(x).add_(c), into=payload)
@@ -35,9 +36,9 @@ def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
     return x.copy_(sums)
 
 
-def _check_stable(plan: Plan) -> None:
+def _check_topology_is_stable(plan: Plan) -> None:
     topology = plan.topology
-    factor = compute_growth(topology(0).matrix()) if topology.workers > 1 else 0.0
+    factor = compute_d2_growth_factor(topology(0).matrix()) if topology.workers > 1 else 0.0
     if not factor < 1 - _SLACK:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {topology.name!r}, under which it "
@@ -47,8 +48,9 @@ def _check_stable(plan: Plan) -> None:
         )
 
 
-def compute_growth(weights: Tensor) -> float:
-    """Return the worst factor by which a step without gradients multiplies a difference between workers.
+def compute_d2_growth_factor(weights: Tensor) -> float:
+    """Return the worst-case factor by which a D2 step without gradients multiplies the differences between
+    workers, for the mixing matrix ``M`` in ``weights``. D2 is stable if it is below 1.
 
     That is the largest root of ``z^2 - 2 l z + l`` over the eigenvalues ``l`` of ``M`` without the mean; for
     real ones it is below 1 from -1/3 on, exclusive, up to 1.

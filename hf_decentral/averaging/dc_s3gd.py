@@ -16,7 +16,8 @@ from hf_decentral.transport.wire import Send
 
 
 def dc_s3gd(lam: float) -> Averaging:
-    """Return DC-S3GD (Rigazzi 2019, arXiv 1911.02516): ``g <- g + lam' g g D``.
+    """Return the averaging method DC-S3GD (Rigazzi 2019, arXiv 1911.02516), which corrects the gradient ``g``
+    for having been computed before the average arrived: ``g <- g + lam' g g D``.
 
     ``D`` is the average minus the worker's own parameters; the paper uses topology ``complete``. In
     adapt-while-combine a step starts from the average, with a gradient computed before it. ``g g``
@@ -45,7 +46,7 @@ def dc_s3gd(lam: float) -> Averaging:
         if (moved := get_displacement(state)) is None:
             return g.new_zeros((len(g), 4), dtype=torch.float64)
         length = compute_row_norms(g)
-        curved = length.square() * compute_row_norms(_compute_correction(g, length, moved, state))
+        curved = length.square() * compute_row_norms(_compute_delay_compensation(g, length, moved, state))
         return torch.cat(
             [length, curved, compute_row_norms(moved), state.scratch["rounding"] * compute_row_norms(x)], 1
         ).square()
@@ -56,15 +57,19 @@ def dc_s3gd(lam: float) -> Averaging:
         length, curved, moves, rounding = state.local.measured.sqrt().T.unsqueeze(2)
         # If the workers are equal, D is rounding error, which the scale would blow up to a full correction.
         scale = torch.where(moves > rounding, lam * length * length.square() / curved, 0.0)
-        g.add_(_compute_correction(g, length, moved, state).mul_(zero_non_finite_(scale).to(moved)))
+        g.add_(_compute_delay_compensation(g, length, moved, state).mul_(zero_non_finite_(scale).to(moved)))
 
     return Averaging(
         exchange, check=needs(orders("awc"), check_sgd), gradient=gradient, measure=measure, delays=False
     )
 
 
-def _compute_correction(g: Tensor, length: Tensor, moved: Tensor, state: State) -> Tensor:
-    """Return ``g g D / length^2``; dividing first keeps small squares from underflowing."""
+def _compute_delay_compensation(g: Tensor, grad_norm: Tensor, displacement: Tensor, state: State) -> Tensor:
+    """Return the unscaled delay compensation of the gradient ``g``: ``(g / grad_norm)^2 * displacement``,
+    where ``displacement`` is how far averaging moved the parameters. Dividing first avoids underflow.
+    """
     return zero_non_finite_(
-        torch.div(g, length.to(moved), out=get_scratch(state, "curved", g)).square_().mul_(moved)
+        torch.div(g, grad_norm.to(displacement), out=get_scratch(state, "curved", g))
+        .square_()
+        .mul_(displacement)
     )

@@ -10,19 +10,26 @@ from hf_decentral.averaging.base import (
     Exchange,
     Plan,
     State,
-    check_sgd_own_momentum,
+    check_sgd_without_momentum,
     check_static_weights,
     needs,
     orders,
 )
-from hf_decentral.averaging.vectors import add_scaled_, check_decay, invert_rate, make_prepare, reset_state
+from hf_decentral.averaging.vectors import (
+    add_scaled_,
+    check_decay_factors,
+    invert_learning_rate,
+    make_state_initializer,
+    reset_state,
+)
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
 
 def decentlam(beta: float) -> Averaging:
-    """Return DecentLaM (Yuan et al. 2021, arXiv 2104.11981).
+    """Return the averaging method DecentLaM (Yuan et al. 2021, arXiv 2104.11981): momentum SGD whose momentum
+    ``m`` includes the move from averaging with the mixing matrix ``M``, so that it adds no bias.
 
     ``g~ = (x - M (x - lr g)) / lr;  m <- beta m + g~;  x <- x - lr m``
 
@@ -33,13 +40,13 @@ def decentlam(beta: float) -> Averaging:
     Args:
         beta: momentum, in [0, 1).
     """
-    check_decay(beta=beta)
+    check_decay_factors(beta=beta)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
         m, before, rate = state["momentum"], state["before"], state.local.rate
         m.mul_(beta)
-        gained = before.sub_(averaged).mul_(invert_rate(rate))  # g~
+        gained = before.sub_(averaged).mul_(invert_learning_rate(rate))  # g~
         add_scaled_(averaged, m, rate, -1.0)  # x - lr (beta m + g~) without a division where the rate is 0
         m.add_(gained)
         before.copy_(averaged)
@@ -47,8 +54,8 @@ def decentlam(beta: float) -> Averaging:
 
     return Averaging(
         exchange,
-        make_prepare("momentum", before=True),
-        needs(orders("atc"), check_static_weights, _check_symmetric, check_sgd_own_momentum),
+        make_state_initializer("momentum", before=True),
+        needs(orders("atc"), check_static_weights, _check_symmetric_weights, check_sgd_without_momentum),
         informed=True,
         single=True,
         joins=False,
@@ -57,7 +64,7 @@ def decentlam(beta: float) -> Averaging:
     )
 
 
-def _check_symmetric(plan: Plan) -> None:
+def _check_symmetric_weights(plan: Plan) -> None:
     weights = plan.topology(0).matrix()
     if not torch.allclose(weights, weights.T, rtol=0, atol=1e-12):
         raise SettingsError(

@@ -5,13 +5,19 @@ from __future__ import annotations
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
-from hf_decentral.averaging.vectors import add_scaled_, get_scratch, invert_rate, make_prepare
+from hf_decentral.averaging.vectors import (
+    add_scaled_,
+    get_scratch,
+    invert_learning_rate,
+    make_state_initializer,
+)
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
 
 def gradient_tracking() -> Averaging:
-    """Return gradient tracking: ``x <- M (x + u + c);  c <- M (c + u) - u``.
+    """Return the averaging method gradient tracking, in which each worker steps along a running estimate of
+    all workers' mean gradient. With the mixing matrix ``M``: ``x <- M (x + u + c);  c <- M (c + u) - u``.
 
     ``u`` is the local update of any optimizer, and the correction ``c`` sums to 0 over the workers. For SGD
     these are the iterates of ``x <- M (x - lr y);  y <- M y + g+ - g`` (DIGing: Nedić et al. 2017, arXiv
@@ -19,17 +25,19 @@ def gradient_tracking() -> Averaging:
     the gradient. With a constant rate it reaches the exact optimum for any data split and any rounds; the
     correction also acts in idle rounds. Each message holds two vectors.
     """
-    prepare = make_prepare("correction", before=True)
-    return Averaging(_exchange, prepare, needs(orders("atc")), informed=True, joins=False, delays=False)
+    prepare = make_state_initializer("correction", before=True)
+    return Averaging(
+        _run_tracking_round, prepare, needs(orders("atc")), informed=True, joins=False, delays=False
+    )
 
 
-def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
+def _run_tracking_round(x: Tensor, round: Round, state: State) -> Exchange:
     c, before, rate = state["correction"], state["before"], state.local.rate
     if round.idle:  # c stays as it is
         yield Send(round, x, into=x)
         before.copy_(add_scaled_(x, c, rate))
         return x
-    size, per_rate = x.shape[1], invert_rate(rate)
+    size, per_rate = x.shape[1], invert_learning_rate(rate)
     payload = get_scratch(state, "payload", x, 2)
     payload[:, size:].copy_(x).sub_(before).mul_(per_rate).add_(c)
     add_scaled_(payload[:, :size].copy_(x), c, rate)

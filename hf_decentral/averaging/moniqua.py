@@ -9,7 +9,7 @@ from typing import cast
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State
-from hf_decentral.averaging.compressed import allocate_scratch, count_message_bytes, encode_rows
+from hf_decentral.averaging.compressed import count_message_bytes, encode_worker_messages, get_message_buffers
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.modulo import Modulo
 from hf_decentral.errors import ParameterError, out_of_range
@@ -47,12 +47,12 @@ def moniqua(bits: float, bound: float) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         codec = cast(Modulo, state.scratch["codec"])
-        messages, moved = allocate_scratch(x, codec, state)
+        messages, moved = get_message_buffers(x, codec, state)
         codec.widest.zero_()
-        encode_rows(codec, moved.copy_(x), messages, state)
+        encode_worker_messages(codec, moved.copy_(x), messages, state)
         yield Send(round, messages, into=moved, codec=codec)
         yield Joined()
-        _check_within_bound(codec.widest, bound, round, state)
+        _check_differences_within_bound(codec.widest, bound, round, state)
         x.add_(moved)
         state["sent"] = state.get("sent", 0) + 1
         return x
@@ -60,9 +60,13 @@ def moniqua(bits: float, bound: float) -> Averaging:
     return Averaging(exchange, prepare, background=True, message=count_message_bytes)
 
 
-def _check_within_bound(widest: Tensor, bound: float, round: Round, state: State) -> None:
-    """Check that no worker of this process is too far from its senders to decode their messages."""
-    for row, distance in enumerate(widest.tolist()):
+def _check_differences_within_bound(
+    max_differences: Tensor, bound: float, round: Round, state: State
+) -> None:
+    """Check that each local worker's parameters differ from its neighbours' by well under ``bound / 2``,
+    beyond which values that are sent modulo ``bound`` decode wrongly.
+    """
+    for row, distance in enumerate(max_differences.tolist()):
         if distance > (1 - MARGIN) * bound / 2:
             worker = state.local.workers[row]
             raise ParameterError(

@@ -18,15 +18,15 @@ from hf_decentral.averaging.base import Averaging, Exchange, State, mean_of_all,
 from hf_decentral.averaging.compressed import count_message_bytes
 from hf_decentral.averaging.pseudo_gradients import (
     exchange_compressed_mean,
-    make_restartable,
-    prepare_feedback,
-    request_restart,
+    init_error_feedback_state,
+    request_resync,
+    wrap_with_resync,
 )
 from hf_decentral.averaging.vectors import (
-    check_decay,
+    check_decay_factors,
     check_fraction,
     get_state_dtype,
-    init_zeros,
+    init_zero_state,
     reset_state,
 )
 from hf_decentral.codecs.base import Codec, Span
@@ -46,12 +46,13 @@ _make_compressed_method = partial(
     background=True,
     message=count_message_bytes,
     joins=False,
-    restart=request_restart,
+    restart=request_resync,
 )
 
 
 def slowmo(beta: float, alpha: float) -> Averaging:
-    """Return SlowMo, an outer step with slow momentum (Wang et al. 2019, arXiv 1910.00643).
+    """Return the averaging method SlowMo (Wang et al. 2019, arXiv 1910.00643): after local steps, an outer
+    step with momentum ``u`` moves the last synchronized model (the anchor) towards the workers' mean.
 
     ``u <- beta u + (anchor - mean) / lr;  anchor <- anchor - alpha lr u``. With ``beta = 0, alpha = 1`` it is
     local SGD.
@@ -77,7 +78,7 @@ def slowmo(beta: float, alpha: float) -> Averaging:
 
     return Averaging(
         _make_outer_exchange(step),
-        prepare_anchor,
+        init_outer_optimizer_state,
         _OUTER_CHECK,
         joins=False,
         restart=reset_state,
@@ -86,7 +87,8 @@ def slowmo(beta: float, alpha: float) -> Averaging:
 
 
 def diloco(rate: float, momentum: float, codec: Codec | None = None) -> Averaging:
-    """Return DiLoCo (Douillard et al. 2023, arXiv 2311.08105): Nesterov momentum on ``anchor - mean``.
+    """Return the averaging method DiLoCo (Douillard et al. 2023, arXiv 2311.08105): an outer Nesterov step
+    whose gradient is the last synchronized model (the anchor) minus the workers' mean.
 
     Args:
         rate: outer learning rate.
@@ -97,7 +99,7 @@ def diloco(rate: float, momentum: float, codec: Codec | None = None) -> Averagin
         return _build_compressed_diloco(codec, rate, momentum)
     return Averaging(
         _make_outer_exchange(_make_nesterov_step(rate, momentum)),
-        prepare_anchor,
+        init_outer_optimizer_state,
         _OUTER_CHECK,
         joins=False,
         restart=reset_state,
@@ -105,7 +107,9 @@ def diloco(rate: float, momentum: float, codec: Codec | None = None) -> Averagin
 
 
 def sparseloco(density: float, rate: float, decay: float) -> Averaging:
-    """Return SparseLoCo (Sarfi et al. 2025, arXiv 2508.15706): error feedback replaces outer momentum.
+    """Return the averaging method SparseLoCo (Sarfi et al. 2025, arXiv 2508.15706): DiLoCo that sends only
+    the largest changes since the last synchronized model (the anchor). The error feedback ``e`` of the
+    compressor ``C`` replaces outer momentum.
 
     ``e_i <- decay e_i + anchor - x_i;  q_i = C(e_i);  e_i -= q_i;  anchor -= rate mean q``
 
@@ -120,17 +124,18 @@ def sparseloco(density: float, rate: float, decay: float) -> Averaging:
         raise out_of_range("decay", decay, "from 0 to 1", "0.95 is common")
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-        prepare_feedback(BlockTopK(density), x, layout, state)
+        init_error_feedback_state(BlockTopK(density), x, layout, state)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         mean = yield from exchange_compressed_mean(x, round, state, decay=decay)
         return x if mean is None else x.copy_(state["anchor"].sub_(mean.mul_(rate)))
 
-    return _make_compressed_method(make_restartable(exchange), prepare)
+    return _make_compressed_method(wrap_with_resync(exchange), prepare)
 
 
 def noloco(rate: float, momentum: float) -> Averaging:
-    """Return NoLoCo (Kolehmainen et al. 2025, arXiv 2506.10911), an outer step without All-Reduce.
+    """Return the averaging method NoLoCo (Kolehmainen et al. 2025, arXiv 2506.10911): a DiLoCo-style outer
+    step with a few neighbours instead of an All-Reduce. A worker's anchor is its model after the last round.
 
     ``m <- mu m + rate (sum_j w_ij x_j - anchor_i);  anchor <- anchor + m``. The paper sends anchor and update
     separately; with one rate for the update and for the pull towards other anchors, their sum is enough.
@@ -147,14 +152,20 @@ def noloco(rate: float, momentum: float) -> Averaging:
         x.copy_(anchor.add_(velocity))
 
     return Averaging(
-        _make_outer_exchange(step), prepare_anchor, needs(orders("atc")), joins=False, restart=reset_state
+        _make_outer_exchange(step),
+        init_outer_optimizer_state,
+        needs(orders("atc")),
+        joins=False,
+        restart=reset_state,
     )
 
 
 def streaming_diloco(
     fragments: int, rate: float, momentum: float, alpha: float, codec: Codec | None = None
 ) -> Averaging:
-    """Return Streaming DiLoCo (Douillard et al. 2025, arXiv 2501.18512): one fragment per round.
+    """Return the averaging method Streaming DiLoCo (Douillard et al. 2025, arXiv 2501.18512), which
+    synchronizes one slice (fragment) of the parameters per round. The anchor is the model after the outer
+    step.
 
     The new anchor is mixed with the worker's current parameters: ``(1 - alpha) anchor + alpha x``. A fragment
     is an equal part of each bucket, and is in flight for the ``delay`` given to ``decentralize``.
@@ -171,30 +182,33 @@ def streaming_diloco(
     if codec is not None:  # a compressed exchange has taken the outer step before it is applied
         return replace(
             _build_compressed_diloco(codec, rate, momentum, fragments),
-            land=build_fragment_method(fragments, alpha).land,
+            land=build_slicewise_averaging(fragments, alpha).land,
         )
     return replace(
-        build_fragment_method(fragments, alpha, _make_nesterov_step(rate, momentum)), check=_OUTER_CHECK
+        build_slicewise_averaging(fragments, alpha, _make_nesterov_step(rate, momentum)), check=_OUTER_CHECK
     )
 
 
-def build_fragment_method(fragments: int, keep: float, outer: OuterStep | None = None) -> Averaging:
-    """Return a method that averages one fragment per round, takes an outer step if given, and mixes it in."""
+def build_slicewise_averaging(fragments: int, keep: float, outer: OuterStep | None = None) -> Averaging:
+    """Return an averaging method that splits the parameters into ``fragments`` slices and averages one per
+    round. The average passes through the optional ``outer`` optimizer step, and is then blended with the
+    local values, which have the weight ``keep``.
+    """
     if fragments < 1:
         raise out_of_range("fragments", fragments, "1 or more", "4 is common")
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         if outer is not None:
-            prepare_anchor(x, rounds, layout, state)
+            init_outer_optimizer_state(x, rounds, layout, state)
         state.setdefault("turn", 0)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        part = x[:, _select_fragment(x, state["turn"], fragments)]
+        part = x[:, _get_fragment_slice(x, state["turn"], fragments)]
         yield Send(round, part, into=part)
         return x
 
     def land(x: Tensor, arrived: Tensor, state: State) -> None:
-        span = _select_fragment(x, state["turn"], fragments)
+        span = _get_fragment_slice(x, state["turn"], fragments)
         if outer is not None:
             outer(arrived[:, span], state, span)
         if keep:
@@ -207,26 +221,28 @@ def build_fragment_method(fragments: int, keep: float, outer: OuterStep | None =
 
 
 def _build_compressed_diloco(codec: Codec, rate: float, momentum: float, fragments: int = 1) -> Averaging:
-    """Return a method that writes the new anchor to the fragment whose turn it is."""
+    """Return DiLoCo with pseudo-gradients that are compressed by ``codec``. Each round updates one of
+    ``fragments`` slices of the parameters.
+    """
     _check_outer_settings(rate, momentum)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-        prepare_feedback(codec, x, layout, state)
-        init_zeros(state, "momentum", x)
+        init_error_feedback_state(codec, x, layout, state)
+        init_zero_state(state, "momentum", x)
         state.setdefault("turn", 0)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        span = _select_fragment(x, state["turn"], fragments)
+        span = _get_fragment_slice(x, state["turn"], fragments)
         mean = yield from exchange_compressed_mean(x, round, state, span)
         if mean is not None:
             x[:, span] = _apply_nesterov(mean, state, span, rate, momentum)
         return x
 
-    return _make_compressed_method(make_restartable(exchange), prepare)
+    return _make_compressed_method(wrap_with_resync(exchange), prepare)
 
 
 def _check_outer_settings(rate: float, momentum: float) -> None:
-    check_decay(momentum=momentum)
+    check_decay_factors(momentum=momentum)
     if not rate > 0:
         raise out_of_range("outer rate", rate, "more than 0", "0.7 is common")
 
@@ -255,22 +271,30 @@ def _make_nesterov_step(rate: float, momentum: float) -> OuterStep:
 
 
 def _apply_nesterov(gradient: Tensor, state: State, span: slice, rate: float, momentum: float) -> Tensor:
-    """Update a span of the anchor, and return it; ``gradient`` is overwritten."""
+    """Take an outer Nesterov step on the slice ``span`` of the last synchronized model, ``state["anchor"]``,
+    and return that slice. ``gradient`` is overwritten.
+    """
     anchor: Tensor = state["anchor"][:, span]
     velocity = state["momentum"][:, span].mul_(momentum).add_(gradient)
     # No `alpha=`: only some processors fuse that multiply-add, and anchors must be equal on all.
     return anchor.sub_(gradient.add_(velocity * momentum).mul_(rate))
 
 
-def prepare_anchor(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-    """Create anchor and momentum, unless they came from a checkpoint."""
-    init_zeros(state, "momentum", x)
+def init_outer_optimizer_state(
+    x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State
+) -> None:
+    """Initialize the outer optimizer's state, unless a checkpoint provided it: zero momentum, and a copy of
+    the parameters as the last synchronized model, ``state["anchor"]``.
+    """
+    init_zero_state(state, "momentum", x)
     if "anchor" not in state:
         state["anchor"] = x.to(get_state_dtype(x), copy=True)
 
 
 def _compute_pseudo_gradient(x: Tensor, anchor: Tensor, state: State) -> Tensor:
-    """Return the pseudo-gradient ``anchor - x`` in a scratch buffer."""
+    """Return the outer optimizer's gradient in a scratch buffer: the last synchronized model ``anchor`` minus
+    the parameters ``x``.
+    """
     delta: Tensor | None = state.scratch.get("way")
     if delta is None or delta.shape[1] < x.shape[1]:  # fragments differ by one element
         state.scratch["way"] = delta = anchor.new_empty(x.shape)
@@ -278,8 +302,10 @@ def _compute_pseudo_gradient(x: Tensor, anchor: Tensor, state: State) -> Tensor:
     return difference.masked_fill_(anchor == x, 0.0)  # or the infinities of a mask would give NaN
 
 
-def _select_fragment(x: Tensor, turn: int, fragments: int) -> slice:
-    """Return the slice of the fragment whose turn it is; the first ones are longer by one if need be."""
+def _get_fragment_slice(x: Tensor, turn: int, fragments: int) -> slice:
+    """Return the column slice of ``x`` to synchronize in round number ``turn``, cycling through ``fragments``
+    nearly equal slices. The first ones take the remainder.
+    """
     size, longer = divmod(x.shape[1], fragments)
     k = turn % fragments
     begin = k * size + min(k, longer)

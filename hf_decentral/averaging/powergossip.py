@@ -19,7 +19,9 @@ from hf_decentral.transport.wire import Send
 
 
 def powergossip(rank: int) -> Averaging:
-    """Return PowerGossip (Vogels et al. 2020, arXiv 2008.01425): one power step per edge and round.
+    """Return the averaging method PowerGossip (Vogels et al. 2020, arXiv 2008.01425): neighbours exchange a
+    low-rank approximation of the difference of their weight matrices ``X``, refined by one power iteration
+    per round.
 
     For every edge, with ``D = X_j - X_i`` for ``i < j`` and ``Q`` from the round before::
 
@@ -45,7 +47,7 @@ def powergossip(rank: int) -> Averaging:
                 continue
             name, shape = f"directions {round.key}", (len(x), len(round.matchings), parts.right)
             if name not in state:
-                state[name] = _draw_initial_directions(parts, x).expand(shape).clone()
+                state[name] = _draw_initial_factors(parts, x).expand(shape).clone()
             elif state[name].shape != shape:
                 before = f"averaging '{name}' of {list(state[name].shape)}"
                 raise checkpoint_mismatch_error(before, f"one of {list(shape)}")
@@ -56,12 +58,19 @@ def powergossip(rank: int) -> Averaging:
         return (parts.left + parts.right) * get_state_dtype(x).itemsize
 
     return Averaging(
-        _exchange, prepare, needs(check_symmetric_rounds), background=True, repeats=True, message=message
+        _run_powergossip_round,
+        prepare,
+        needs(check_symmetric_rounds),
+        background=True,
+        repeats=True,
+        message=message,
     )
 
 
-def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
-    """Exchange along each matching of the round in turn, and update ``x`` and the state at the end."""
+def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
+    """Run one PowerGossip round: exchange low-rank factors with one neighbour at a time, then update the
+    parameters ``x`` and the stored factors.
+    """
     parts: _MessageLayout = state.scratch["parts"]
     first, their_first, second, their_second = state.scratch["messages"]
     name = f"directions {round.key}"
@@ -69,42 +78,48 @@ def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
     values = x if x.dtype == known.dtype else get_scratch(state, "wide", x).copy_(x)
     moved = get_scratch(state, "moved", x).zero_()
     for k, swap in enumerate(round.swaps):
-        weights = [_get_signed_weight(round, swap, worker) for worker in state.local.workers]
+        weights = [_get_signed_partner_weight(round, swap, worker) for worker in state.local.workers]
         with record_function("hf_decentral: encode"):
             for own, message, directions in zip(values, first, known[:, k], strict=True):
                 for part in parts.thin:
-                    torch.mm(part.view_matrix(own), part.view_right(directions), out=part.view_left(message))
+                    torch.mm(
+                        part.view_matrix(own),
+                        part.view_right_factor(directions),
+                        out=part.view_left_factor(message),
+                    )
                 for place, in_message in parts.plain:
                     message[in_message] = own[place]
         yield Send(swap, first, into=their_first)
         for i, weight in enumerate(weights):
             if not weight:
                 continue  # no partner in this matching
-            gap = _compute_difference(first[i], their_first[i], weight)
+            gap = _compute_partner_difference(first[i], their_first[i], weight)
             for part in parts.thin:
-                left = part.view_left(gap)
+                left = part.view_left_factor(gap)
                 left.copy_(torch.linalg.qr(left).Q)
-                torch.mm(part.view_matrix(values[i]).T, left, out=part.view_right(second[i]))
+                torch.mm(part.view_matrix(values[i]).T, left, out=part.view_right_factor(second[i]))
             for place, in_message in parts.plain:
                 moved[i, place].add_(gap[in_message], alpha=weight)
         if parts.thin:
             yield Send(swap, second, into=their_second)
             for i, weight in enumerate(weights):
-                gap = _compute_difference(second[i], their_second[i], weight)
+                gap = _compute_partner_difference(second[i], their_second[i], weight)
                 for part in parts.thin:
-                    right, left = part.view_right(gap), part.view_left(their_first[i])
+                    right, left = part.view_right_factor(gap), part.view_left_factor(their_first[i])
                     part.view_matrix(moved[i]).addmm_(left, right.T, alpha=weight)
                     # Warm-start the next round from the new Q; a zero column keeps its old direction.
-                    new = torch.where((right != 0).any(0), right, part.view_right(known[i, k]))
-                    part.view_right(updated[i, k]).copy_(new)
+                    new = torch.where((right != 0).any(0), right, part.view_right_factor(known[i, k]))
+                    part.view_right_factor(updated[i, k]).copy_(new)
     yield Joined()
     x.add_(moved)
     known.copy_(updated)
     return x
 
 
-def _get_signed_weight(round: Round, swap: Round, worker: int) -> float:
-    """Return the weight of a worker's partner: negative if that has a lower index, 0 without one."""
+def _get_signed_partner_weight(round: Round, swap: Round, worker: int) -> float:
+    """Return the mixing weight that ``worker`` gives to its partner in the pairwise exchange ``swap``. It is
+    negated if the partner has the lower index, and 0 if there is no partner.
+    """
     partner = swap.rows[worker][0][0]
     if partner == worker:
         return 0.0
@@ -112,8 +127,9 @@ def _get_signed_weight(round: Round, swap: Round, worker: int) -> float:
     return weight if worker < partner else -weight
 
 
-def _compute_difference(own: Tensor, theirs: Tensor, weight: float) -> Tensor:
-    """Overwrite ``theirs`` with the higher worker's values minus the lower one's, and return it.
+def _compute_partner_difference(own: Tensor, theirs: Tensor, weight: float) -> Tensor:
+    """Return the difference of two partners' messages, written into ``theirs``: always that of the worker
+    with the higher index minus the other's, as the sign of ``weight`` tells.
 
     Both sides get the same bits. Entries that are not finite become zero.
     """
@@ -122,7 +138,9 @@ def _compute_difference(own: Tensor, theirs: Tensor, weight: float) -> Tensor:
 
 
 class _FactorizedMatrix(NamedTuple):
-    """The location of a factorized matrix in its bucket, and of its two factors in the messages."""
+    """The location of a weight matrix in the flat parameter bucket, and of its two low-rank factors in the
+    messages that PowerGossip sends.
+    """
 
     place: slice
     rows: int
@@ -131,20 +149,25 @@ class _FactorizedMatrix(NamedTuple):
     second: slice
 
     def view_matrix(self, x: Tensor) -> Tensor:
-        """Return the ``[m, n]`` view of a bucket ``[P]``."""
+        """Return this weight matrix as a ``[rows, columns]`` view of the flat parameter bucket ``x``."""
         return x[self.place].view(self.rows, self.columns)
 
-    def view_left(self, message: Tensor) -> Tensor:
-        """Return the ``[m, rank]`` view of the first message."""
+    def view_left_factor(self, message: Tensor) -> Tensor:
+        """Return this matrix's left low-rank factor as a ``[rows, rank]`` view of a flat message of left
+        factors.
+        """
         return message[self.first].view(self.rows, -1)
 
-    def view_right(self, message: Tensor) -> Tensor:
-        """Return the ``[n, rank]`` view of the second message."""
+    def view_right_factor(self, message: Tensor) -> Tensor:
+        """Return this matrix's right low-rank factor as a ``[columns, rank]`` view of a flat message of right
+        factors.
+        """
         return message[self.second].view(self.columns, -1)
 
 
 class _MessageLayout:
-    """The layout of a bucket in the two messages of a pair.
+    """Where each parameter of a bucket lies in the two messages that PowerGossip neighbours exchange. The
+    first holds left factors and uncompressed parameters, the second right factors.
 
     Attributes:
         thin: the matrices that are sent as factors.
@@ -169,9 +192,11 @@ class _MessageLayout:
                 self.plain.append((place, slice(first, self.left)))
 
 
-def _draw_initial_directions(parts: _MessageLayout, x: Tensor) -> Tensor:
-    """Return the initial directions ``[right]`` of every pair; a matrix's do not depend on its bucket."""
-    drawn = torch.zeros(parts.right, dtype=torch.float64)
-    for part in parts.thin:
+def _draw_initial_factors(layout: _MessageLayout, x: Tensor) -> Tensor:
+    """Return the random right factors from which the power iteration starts, as one flat vector. Each matrix
+    has a fixed seed, so all workers draw the same values, whatever the buckets.
+    """
+    drawn = torch.zeros(layout.right, dtype=torch.float64)
+    for part in layout.thin:
         drawn[part.second].normal_(generator=torch.Generator().manual_seed(0))
     return drawn.to(x.device, get_state_dtype(x))

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Exchange, Joined, State
-from hf_decentral.averaging.compressed import encode_rows
-from hf_decentral.averaging.vectors import get_state_dtype, init_zeros, reset_state
+from hf_decentral.averaging.compressed import encode_worker_messages
+from hf_decentral.averaging.vectors import get_state_dtype, init_zero_state, reset_state
 from hf_decentral.codecs.base import Codec, Span
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -26,29 +26,37 @@ from hf_decentral.transport.wire import Send
 WHOLE = slice(None)
 
 
-def prepare_feedback(codec: Codec, x: Tensor, layout: Sequence[Span], state: State) -> None:
-    """Fit the codec to a bucket, and create anchor and residual unless they came from a checkpoint."""
+def init_error_feedback_state(codec: Codec, x: Tensor, layout: Sequence[Span], state: State) -> None:
+    """Set up a bucket for compressed outer steps: adapt the codec to its shapes, and create the
+    error-feedback residual and the last synchronized model (the anchor) unless a checkpoint provided them.
+    """
     fitted = state.scratch["codec"] = codec.fit(layout)
     fitted.spreads = True  # or each round would reset a diverged worker to the anchor, and hide it
-    init_zeros(state, "residual", x)
+    init_zero_state(state, "residual", x)
     if "anchor" not in state:
         state["anchor"] = x.to(get_state_dtype(x), copy=True)
 
 
-def request_restart(x: Tensor, state: State) -> None:
-    """Ask all workers for a restart in the next round."""
+def request_resync(x: Tensor, state: State) -> None:
+    """Flag that this worker's parameters were replaced, as by loading weights, so that its next round tells
+    all workers to resynchronize from their uncompressed mean.
+    """
     state["restart"] = True
 
 
-def schedule_restart(mean: Tensor, state: State) -> bool:
-    """Return whether the mean asks for a restart. Call it after ``Joined``: it waits for the device."""
+def schedule_resync_if_requested(mean: Tensor, state: State) -> bool:
+    """Schedule an uncompressed resynchronization if ``mean`` holds NaN, which is how a worker requests one,
+    and return whether one is due. Call it on the main thread: it waits for the device.
+    """
     if mean.isnan().any():
         state["restart due"] = True
     return "restart due" in state
 
 
-def make_restartable(exchange: Callable[..., Exchange]) -> Callable[..., Exchange]:
-    """Return an exchange that, when a restart is due, makes the mean of the parameters everyone's anchor."""
+def wrap_with_resync(exchange: Callable[..., Exchange]) -> Callable[..., Exchange]:
+    """Wrap a compressed exchange so that, when a resynchronization is due, the workers instead average their
+    uncompressed parameters and reset their state to that mean.
+    """
 
     def exchange_or_restart(x: Tensor, round: Round, state: State) -> Exchange:
         if "restart due" not in state:
@@ -66,7 +74,10 @@ def make_restartable(exchange: Callable[..., Exchange]) -> Callable[..., Exchang
 def exchange_compressed_mean(
     x: Tensor, round: Round, state: State, span: slice = WHOLE, decay: float = 1.0
 ) -> Generator[Send | Joined, Any, Tensor | None]:
-    """Return ``mean_j C(e_j)`` with ``e_i = decay residual_i + anchor - x_i``, and keep ``e_i - C(e_i)``.
+    """Average the workers' compressed pseudo-gradients with error feedback, and return the mean.
+
+    A worker compresses ``decay * residual + anchor - x``, where the anchor is the last synchronized model,
+    and keeps the compression error as its new residual.
 
     None means that the round is skipped. Buffers are freed after it, since rounds are many steps apart.
 
@@ -88,12 +99,12 @@ def exchange_compressed_mean(
     if "restart" in state:
         total.fill_(torch.nan)
     messages = x.new_zeros((len(x), codec.size(own.shape[1])), dtype=torch.uint8)
-    encode_rows(codec, total, messages, state)
+    encode_worker_messages(codec, total, messages, state)
     mean: Tensor = yield Send(round, messages, into=torch.empty_like(total), codec=codec)
     for row, message in zip(total, messages, strict=True):
         codec.add_(row, message, -1.0)
     yield Joined()
-    if schedule_restart(mean, state):
+    if schedule_resync_if_requested(mean, state):
         return None
     residual.copy_(total)
     return mean

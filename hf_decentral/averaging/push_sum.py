@@ -15,23 +15,36 @@ from hf_decentral.transport.wire import Send
 
 
 def push_sum() -> Averaging:
-    """Return push-sum: ``n_i <- sum_j w_ij n_j``, ``w_i <- sum_j w_ij w_j``, ``x_i = n_i / w_i``.
+    """Return the averaging method push-sum, for directed graphs: each worker mixes a numerator ``n_i`` and a
+    scalar weight ``w_i``, and its parameters are their ratio.
+
+    ``n_i <- sum_j w_ij n_j``, ``w_i <- sum_j w_ij w_j``, ``x_i = n_i / w_i``
 
     SGP in adapt-then-combine, 1-OSGP in adapt-while-combine (Assran et al. 2018, arXiv 1811.10792). Only the
     columns of the weights must sum to one; where the rows do too, every ``w_i`` stays one and the rule is the
     plain average. What the local step added to ``x_i`` is added to ``n_i``; doing so twice adds nothing.
     """
-    return Averaging(_exchange, _prepare, needs(orders("atc", "awc"), push=True), scales=True, delays=False)
+    return Averaging(
+        _run_push_sum_round,
+        _init_push_sum_state,
+        needs(orders("atc", "awc"), push=True),
+        scales=True,
+        delays=False,
+    )
 
 
-def _prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-    """Initialize the numerators to the parameters, and all weights to one."""
+def _init_push_sum_state(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
+    """Initialize push-sum's state: the numerators to the parameters, and each worker's scalar weight
+    to one.
+    """
     if "mass" not in state:
         state["mass"] = torch.cat([x, x.new_ones(len(x), 1)], 1).to(get_state_dtype(x))
 
 
-def _exchange(x: Tensor, round: Round, state: State) -> Exchange:
-    """Run one round on ``state["mass"]``, ``[W, P + 1]``: the numerators and, last, the weights."""
+def _run_push_sum_round(x: Tensor, round: Round, state: State) -> Exchange:
+    """Run one push-sum round: mix numerators and weights with the neighbours, and set the parameters ``x`` to
+    their ratio. ``state["mass"]`` holds the numerators, with the weights as its last column.
+    """
     mass: Tensor = state["mass"]
     numerator, weight = mass[:, :-1], mass[:, -1:]
     moved = get_scratch(state, "moved", x)

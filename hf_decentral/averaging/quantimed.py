@@ -7,17 +7,20 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State
-from hf_decentral.averaging.compressed import allocate_scratch, count_message_bytes
+from hf_decentral.averaging.compressed import count_message_bytes, get_message_buffers
 from hf_decentral.averaging.vectors import check_fraction
 from hf_decentral.codecs.base import Span
-from hf_decentral.codecs.blockwise import Stochastic
+from hf_decentral.codecs.blockwise import StochasticBlockwise
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
 
 def quantimed(bits: int, epsilon: float) -> Averaging:
-    """Return QuanTimed-DSGD (arXiv 1907.10595): ``x_i += epsilon sum_{j != i} w_ij (Q(x_j) - x_i)``.
+    """Return the averaging method QuanTimed-DSGD (arXiv 1907.10595): a partial step towards the neighbours'
+    stochastically quantized parameters ``Q(x_j)``.
+
+    ``x_i += epsilon sum_{j != i} w_ij (Q(x_j) - x_i)``
 
     Args:
         bits: 8 or 4. ``Q`` is unbiased, so the mean of the workers is kept in expectation.
@@ -26,13 +29,13 @@ def quantimed(bits: int, epsilon: float) -> Averaging:
     if bits not in (4, 8):
         raise out_of_range("bits", bits, "8 or 4", "8 is the default")
     check_fraction(epsilon=epsilon)
-    codec = Stochastic(bits)
+    codec = StochasticBlockwise(bits)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         state.scratch["codec"] = codec
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        messages, moved = allocate_scratch(x, codec, state)
+        messages, moved = get_message_buffers(x, codec, state)
         count = state.get("sent", 0)
         rows = list(zip(state.local.workers, x, messages, moved, strict=True))
         for worker, own, message, _ in rows:

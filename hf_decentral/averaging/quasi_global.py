@@ -7,12 +7,12 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_own_momentum, needs, orders
+from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_without_momentum, needs, orders
 from hf_decentral.averaging.vectors import (
-    check_decay,
+    check_decay_factors,
     compute_row_norms,
-    invert_rate,
-    make_prepare,
+    invert_learning_rate,
+    make_state_initializer,
     reset_state,
 )
 from hf_decentral.rounds import Round
@@ -24,7 +24,8 @@ _TINY = 1e-30  # so that normalizing a zero vector gives zero, not NaN
 
 
 def qg_dsgdm(beta: float) -> Averaging:
-    """Return SGD with quasi-global momentum (Lin et al. 2021, arXiv 2102.04761).
+    """Return the averaging method QG-DSGDm (Lin et al. 2021, arXiv 2102.04761): SGD whose momentum ``m``
+    follows the change of the parameters after mixing with the matrix ``M``, not the local gradient ``g``.
 
     ``x+ = M (x - lr (beta m + g));  m <- beta m + (1 - beta) (x - x+) / lr``
 
@@ -36,7 +37,7 @@ def qg_dsgdm(beta: float) -> Averaging:
     Args:
         beta: momentum, in [0, 1).
     """
-    check_decay(beta=beta)
+    check_decay_factors(beta=beta)
 
     def gradient(g: Tensor, x: Tensor, state: State) -> None:
         g.add_(state["momentum"], alpha=beta)
@@ -44,15 +45,15 @@ def qg_dsgdm(beta: float) -> Averaging:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
         m, moved = state["momentum"], state["before"]
-        moved.sub_(averaged).mul_(invert_rate(state.local.rate))
+        moved.sub_(averaged).mul_(invert_learning_rate(state.local.rate))
         m.mul_(beta).add_(moved, alpha=1 - beta)
         moved.copy_(averaged)
         return averaged
 
     return Averaging(
         exchange,
-        make_prepare("momentum", before=True),
-        needs(orders("atc"), check_sgd_own_momentum),
+        make_state_initializer("momentum", before=True),
+        needs(orders("atc"), check_sgd_without_momentum),
         gradient=gradient,
         informed=True,
         single=True,
@@ -63,7 +64,8 @@ def qg_dsgdm(beta: float) -> Averaging:
 
 
 def qg_dadam(beta1: float, beta2: float) -> Averaging:
-    """Return QG-DAdam (Lin et al. 2021, arXiv 2102.04761), as in the authors' code.
+    """Return the averaging method QG-DAdam (Lin et al. 2021, arXiv 2102.04761), as in the authors' code: Adam
+    whose moments follow the normalized change from the parameters ``x`` to the averaged ``x+``.
 
     ``d = (x - x+) / |x - x+|;  m <- b1 m + (1 - b1) d;  v <- b2 v + (1 - b2) d d``
 
@@ -77,11 +79,11 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
     Args:
         beta1, beta2: decay of the first and of the second moment.
     """
-    check_decay(beta1=beta1, beta2=beta2)
+    check_decay_factors(beta1=beta1, beta2=beta2)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
-        state["moved"].sub_(averaged).mul_(invert_rate(state.local.rate))
+        state["moved"].sub_(averaged).mul_(invert_learning_rate(state.local.rate))
         return averaged
 
     def measure(g: Tensor, x: Tensor, state: State) -> Tensor:
@@ -102,8 +104,8 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
 
     return Averaging(
         exchange,
-        make_prepare(*_STATE),
-        needs(orders("atc"), check_sgd_own_momentum),
+        make_state_initializer(*_STATE),
+        needs(orders("atc"), check_sgd_without_momentum),
         gradient=gradient,
         measure=measure,
         informed=True,

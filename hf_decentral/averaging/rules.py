@@ -27,7 +27,9 @@ _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # torch's
 
 
 class Rule(NamedTuple):
-    """How the parameters that match a name pattern are averaged."""
+    """A per-parameter override: which averaging method the parameters whose names match a glob pattern use,
+    and how often.
+    """
 
     names: str  # a shell-style pattern
     averaging: str  # the name of a method
@@ -35,7 +37,9 @@ class Rule(NamedTuple):
 
     @property
     def tag(self) -> tuple[str, bool]:
-        """The pattern and whether it is averaged: the part of the rule that is recorded on parameters."""
+        """The rule's glob pattern and whether matching parameters are averaged at all; that is what
+        parameters record of their rule.
+        """
         return self.names, self.steps > 0
 
 
@@ -77,7 +81,8 @@ def apply_rules(
     rules: Sequence[Rule],
     others: AbstractSet[int] = frozenset(),
 ) -> None:
-    """Tag each parameter and buffer of a model with the number of its rule.
+    """Tag each parameter and buffer of a model with the number of the last averaging rule that matches its
+    name.
 
     Args:
         model: provides their names.
@@ -126,11 +131,15 @@ def find_unused_rules(model: nn.Module | None, rules: Sequence[Rule]) -> list[Ru
     return [rule for rule in rules if not any(fnmatchcase(name, rule.names) for name in names)]
 
 
-def select_rules(averaging: str, model: nn.Module, others: Iterable[nn.Module]) -> str:
-    """Return ``averaging`` without the rules that match only the ``others``, as in a GAN's two models."""
+def select_rules(averaging: str, model: nn.Module, other_models: Iterable[nn.Module]) -> str:
+    """Return the ``averaging`` string without the per-parameter rules that match nothing in ``model`` but do
+    match another model that is trained beside it, as in a GAN.
+    """
     method, rules = parse_rules(averaging)
     texts = [text for text in map(str.strip, averaging.split(";")[1:]) if text]
-    elsewhere = {rule for other in others for rule in set(rules).difference(find_unused_rules(other, rules))}
+    elsewhere = {
+        rule for other in other_models for rule in set(rules).difference(find_unused_rules(other, rules))
+    }
     dropped = elsewhere.intersection(find_unused_rules(model, rules))
     return "; ".join(
         (method, *(text for text, rule in zip(texts, rules, strict=True) if rule not in dropped))
@@ -160,7 +169,9 @@ def _get_storage_key(tensor: Tensor) -> object:
 
 
 def get_rule(tensor: Tensor) -> int:
-    """Return the number of a parameter's rule, from 1; 0 means the default averaging."""
+    """Return the 1-based number of the per-parameter averaging rule that a tensor is tagged with; 0 means the
+    default averaging.
+    """
     return abs(int(getattr(tensor, _RULE, 0)))
 
 

@@ -19,16 +19,21 @@ from hf_decentral.averaging.base import (
     orders,
     oversized_message_error,
 )
-from hf_decentral.averaging.pseudo_gradients import make_restartable, request_restart, schedule_restart
-from hf_decentral.averaging.vectors import check_fraction, get_scratch, init_zeros
+from hf_decentral.averaging.pseudo_gradients import (
+    request_resync,
+    schedule_resync_if_requested,
+    wrap_with_resync,
+)
+from hf_decentral.averaging.vectors import check_fraction, get_scratch, init_zero_state
 from hf_decentral.codecs.base import SMALL_BUCKET_BYTES, Codec, Span, align_bytes, zero_non_finite_
-from hf_decentral.codecs.sparse import count_selected
+from hf_decentral.codecs.sparse import count_selected_elements
 from hf_decentral.rounds import Round, Row
 from hf_decentral.transport.wire import Send
 
 
 def scalecom(fraction: float, beta: float) -> Averaging:
-    """Return ScaleCom (Chen et al. 2020, arXiv 2104.11125): a shared top-k with low-pass error feedback.
+    """Return the averaging method ScaleCom (Chen et al. 2020, arXiv 2104.11125): all workers send their
+    updates at the same top-k indices, which one of them (the leader) chooses, with low-pass error feedback.
 
     Let ``u_i`` be worker ``i``'s update since the last round, ``S`` the indices of the ``k`` largest elements
     of the leader's ``p`` (workers lead in turn), and ``[.]_S`` zero outside of them::
@@ -44,22 +49,22 @@ def scalecom(fraction: float, beta: float) -> Averaging:
     """
     check_fraction(fraction=fraction, beta=beta)
 
-    @make_restartable
+    @wrap_with_resync
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         anchor, lost = state["anchor"], state["lost"]
         turn = state.get("sent", 0)
         # The local update. Subtracting nearby values first keeps its precision.
         update = zero_non_finite_(torch.sub(x, anchor, out=get_scratch(state, "update", x)))
         total = torch.add(update, lost, out=get_scratch(state, "meant", x))
-        count = count_selected(fraction, x.shape[1])
+        count = count_selected_elements(fraction, x.shape[1])
         if count < x.shape[1]:
-            indices = yield from _broadcast_indices(total, count, turn, round, state)
+            indices = yield from _broadcast_top_k_indices(total, count, turn, round, state)
         else:
             indices = torch.arange(count, device=x.device).expand(len(x), -1)
         own = total.gather(1, indices)
         mean = yield Send(round, own.fill_(torch.nan) if "restart" in state else own)
         yield Joined()
-        if schedule_restart(mean[:, 0], state):
+        if schedule_resync_if_requested(mean[:, 0], state):
             return x
         update.scatter_add_(1, indices, own.neg_())
         lost.add_(update, alpha=beta)
@@ -69,36 +74,40 @@ def scalecom(fraction: float, beta: float) -> Averaging:
         state["sent"] = turn + 1
         return x
 
-    prepare, check = partial(_prepare, fraction), needs(orders("atc"), mean_of_all)
-    return Averaging(exchange, prepare, check, background=True, joins=False, restart=request_restart)
+    prepare, check = partial(_init_scalecom_state, fraction), needs(orders("atc"), mean_of_all)
+    return Averaging(exchange, prepare, check, background=True, joins=False, restart=request_resync)
 
 
-def _prepare(
+def _init_scalecom_state(
     fraction: float, x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State
 ) -> None:
-    """Check that the method saves bytes, and initialize the anchor and a zero residual."""
+    """Check that ScaleCom saves bytes on this bucket, and initialize its state: a copy of the parameters as
+    the last synchronized model, and a zero error-feedback residual.
+    """
     # An index takes four bytes, but is sent half as often as its value: a broadcast against an All-Reduce.
-    count, width = count_selected(fraction, x.shape[1]), x.element_size()
+    count, width = count_selected_elements(fraction, x.shape[1]), x.element_size()
     sent, plain = count * (width + 2), x.shape[1] * width
     if count < x.shape[1] and plain > SMALL_BUCKET_BYTES and sent > plain:
         raise oversized_message_error("ScaleCom", sent, plain)
     state.setdefault("anchor", x.clone())
-    init_zeros(state, "lost", x)
+    init_zero_state(state, "lost", x)
 
 
-def _broadcast_indices(total: Tensor, count: int, turn: int, round: Round, state: State) -> Exchange:
-    """Broadcast the sorted indices ``[W, k]`` of the leader's largest elements, and return them."""
+def _broadcast_top_k_indices(update: Tensor, count: int, turn: int, round: Round, state: State) -> Exchange:
+    """Return the sorted indices ``[local workers, count]`` that all workers send in this round: those of the
+    largest elements of one worker's update. The workers take turns to choose and broadcast them.
+    """
     members, *_ = round.groups or ((0,),)  # one group, which takes its mean
     leader = members[turn % len(members)]
     codec = _IndexCodec()
     if "code" not in state.scratch:
-        state.scratch["code"] = total.new_zeros((len(total), codec.size(count)), dtype=torch.uint8)
+        state.scratch["code"] = update.new_zeros((len(update), codec.size(count)), dtype=torch.uint8)
     code = state.scratch["code"]
     if leader in state.local.workers:
         row = state.local.workers.index(leader)
         with record_function("hf_decentral: encode"):
-            codec.encode(total[row], code[row][: 4 * count], 0)
-    received = total.new_empty((len(total), count), dtype=torch.float64)
+            codec.encode(update[row], code[row][: 4 * count], 0)
+    received = update.new_empty((len(update), count), dtype=torch.float64)
     indices: Tensor = yield Send(
         _build_broadcast_round(leader, members, round.workers), code, into=received, codec=codec
     )
@@ -107,7 +116,7 @@ def _broadcast_indices(total: Tensor, count: int, turn: int, round: Round, state
 
 @lru_cache(maxsize=64)
 def _build_broadcast_round(leader: int, members: tuple[int, ...], workers: int) -> Round:
-    """Return the round in which all ``members`` receive only from the leader."""
+    """Return the round that broadcasts worker ``leader``'s values to all ``members``."""
     rows: list[Row] = [((worker, 1.0),) for worker in range(workers)]
     for worker in members:
         rows[worker] = ((leader, 1.0),)
@@ -115,18 +124,24 @@ def _build_broadcast_round(leader: int, members: tuple[int, ...], workers: int) 
 
 
 class _IndexCodec(Codec):
-    """A codec for the indices of the largest elements, four bytes each; ``k`` of them decode to ``[k]``."""
+    """A codec that sends only the indices of a vector's largest elements, as int32, and decodes to those
+    indices.
+    """
 
     def size(self, numel: int) -> int:
-        """Return the bytes of ``numel`` indices."""
+        """Return the message size in bytes for ``numel`` indices."""
         return align_bytes(4 * numel)
 
     def contraction(self, numel: int) -> float:
-        """Return 0, since no values are sent."""
+        """Return 0 as the share of the input's squared norm that is preserved, since only indices
+        are sent.
+        """
         return 0.0
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Write the indices of as many largest elements as fit into ``code``."""
+        """Fill the message buffer ``code`` with the sorted indices of the elements of ``x`` of largest
+        magnitude.
+        """
         words = code.view(torch.int32)
         size = torch.abs(x, out=self._get_scratch("size", x.numel(), x, x.dtype))
         words.copy_(torch.topk(size, len(words), sorted=False).indices.sort().values)

@@ -11,8 +11,13 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_own_momentum, needs, orders
-from hf_decentral.averaging.vectors import check_decay, get_scratch, make_prepare, reset_state
+from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_without_momentum, needs, orders
+from hf_decentral.averaging.vectors import (
+    check_decay_factors,
+    get_scratch,
+    make_state_initializer,
+    reset_state,
+)
 from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -21,20 +26,24 @@ from hf_decentral.transport.wire import Send
 _EPS = 1e-8
 
 
-def _save_start(g: Tensor, x: Tensor, state: State) -> None:
-    """Save the parameters from which the local step starts."""
+def _save_parameters_before_step(g: Tensor, x: Tensor, state: State) -> None:
+    """Copy the parameters ``x`` before the optimizer step, so that the step's update can be computed
+    afterwards.
+    """
     get_scratch(state, "start", x).copy_(x)
 
 
-def _compute_update(x: Tensor, state: State) -> Tensor:
-    """Return ``u``; zero where no step was taken, and for the infinities of a mask."""
+def _compute_optimizer_update(x: Tensor, state: State) -> Tensor:
+    """Return how much the last optimizer step changed the parameters ``x``. It is zero if no step was taken,
+    and for elements that are not finite, such as those of a mask.
+    """
     return zero_non_finite_(torch.sub(x, state.scratch.get("start", x), out=get_scratch(state, "update", x)))
 
 
 _make_method = partial(
     Averaging,
     check=needs(orders("atc")),
-    gradient=_save_start,
+    gradient=_save_parameters_before_step,
     single=True,
     delays=False,
     joins=False,
@@ -43,7 +52,8 @@ _make_method = partial(
 
 
 def anytime(power: float) -> Averaging:
-    """Return decentralized anytime SGD (arXiv 2506.00961): gradients at a running mean of the iterates.
+    """Return the averaging method decentralized anytime SGD (arXiv 2506.00961), which computes gradients at a
+    weighted running mean ``x`` of the iterates ``w``; ``u`` is the optimizer's update.
 
     ``w += a_t u;  x += (w - x) a_t / (a_1 + ... + a_t)``, then both are averaged. The state is ``w - x``.
 
@@ -57,7 +67,7 @@ def anytime(power: float) -> Averaging:
         steps = state.get("steps", 0) + 1
         weight = float(steps) ** power
         total = state.get("total", 0.0) + weight
-        sent, update = get_scratch(state, "sent", x, 2), _compute_update(x, state)
+        sent, update = get_scratch(state, "sent", x, 2), _compute_optimizer_update(x, state)
         query, lead = sent.tensor_split(2, 1)
         torch.mul(update, weight, out=lead).add_(state["lead"])
         torch.mul(lead, weight / total, out=query).sub_(update).add_(x)
@@ -68,11 +78,12 @@ def anytime(power: float) -> Averaging:
         state.update(steps=steps, total=total)
         return x.copy_(query)
 
-    return _make_method(exchange, make_prepare("lead"))
+    return _make_method(exchange, make_state_initializer("lead"))
 
 
 def optimistic() -> Averaging:
-    """Return DPOSG (arXiv 1910.12999), optimistic steps for min-max games.
+    """Return the averaging method DPOSG (arXiv 1910.12999) for min-max games such as GANs: gradients are
+    computed at ``x``, one optimizer update ``u`` ahead of the iterate ``y`` that the matrix ``M`` mixes.
 
     ``y <- M (y + u);  x <- y + u``
     """
@@ -80,21 +91,22 @@ def optimistic() -> Averaging:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         sent = torch.sub(x, state["lead"], out=get_scratch(state, "sent", x))
         averaged: Tensor = yield Send(round, sent, into=sent)
-        return x.copy_(averaged.add_(state["lead"].copy_(_compute_update(x, state))))
+        return x.copy_(averaged.add_(state["lead"].copy_(_compute_optimizer_update(x, state))))
 
-    return _make_method(exchange, make_prepare("lead"))
+    return _make_method(exchange, make_state_initializer("lead"))
 
 
 def dadam3(beta1: float, beta2: float, beta3: float) -> Averaging:
-    """Return DADAM3 (arXiv 2106.06075): :func:`optimistic` steps along ``m / sqrt(s)``.
+    """Return the averaging method DADAM3 (arXiv 2106.06075) for min-max games: :func:`optimistic` steps along
+    the Adam-like direction ``m / sqrt(s)``, where ``s`` is a smoothed maximum of the second moment.
 
     ``s <- beta3 s + (1 - beta3) max(s, v)``. Adam's moments ``m`` and ``v`` have no bias correction and are
     never sent.
     """
-    check_decay(beta1=beta1, beta2=beta2, beta3=beta3)
+    check_decay_factors(beta1=beta1, beta2=beta2, beta3=beta3)
 
     def gradient(g: Tensor, x: Tensor, state: State) -> None:
-        _save_start(g, x, state)
+        _save_parameters_before_step(g, x, state)
         first, second, largest = state["first"], state["second"], state["largest"]
         first.mul_(beta1).add_(g, alpha=1 - beta1)
         second.mul_(beta2).addcmul_(g, g, value=1 - beta2)
@@ -102,7 +114,10 @@ def dadam3(beta1: float, beta2: float, beta3: float) -> Averaging:
         largest.lerp_(torch.maximum(largest, second, out=scratch), 1 - beta3)
         torch.div(first, torch.sqrt(largest, out=scratch).add_(_EPS), out=g)
 
-    prepare = make_prepare("lead", "first", "second", "largest")
+    prepare = make_state_initializer("lead", "first", "second", "largest")
     return replace(
-        optimistic(), prepare=prepare, gradient=gradient, check=needs(orders("atc"), check_sgd_own_momentum)
+        optimistic(),
+        prepare=prepare,
+        gradient=gradient,
+        check=needs(orders("atc"), check_sgd_without_momentum),
     )

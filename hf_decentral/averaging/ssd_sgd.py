@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, check_plain_sgd, needs, orders
-from hf_decentral.averaging.vectors import get_scratch, make_prepare, reset_state
+from hf_decentral.averaging.vectors import get_scratch, make_state_initializer, reset_state
 from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -14,7 +14,9 @@ from hf_decentral.transport.wire import Send
 
 
 def ssd_sgd(b: float) -> Averaging:
-    """Return SSD-SGD (arXiv 2012.05396): ``x += lr b (x - p)`` before each step; ``p`` is the last mean.
+    """Return the averaging method SSD-SGD (arXiv 2012.05396), which makes up for the other workers' missing
+    gradients between rounds by extrapolating the parameters ``x`` away from the last mean ``p``:
+    ``x += lr b (x - p)`` before each step.
 
     The extrapolation is subtracted from what is sent, so the average moves by true gradients only, as the
     paper's server does.
@@ -39,7 +41,7 @@ def ssd_sgd(b: float) -> Averaging:
 
     return Averaging(
         exchange,
-        make_prepare("drift", before=True),
+        make_state_initializer("drift", before=True),
         needs(orders("awc"), check_plain_sgd),
         informed=True,
         delays=False,

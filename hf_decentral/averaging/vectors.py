@@ -14,7 +14,7 @@ from hf_decentral.rounds import Round
 from hf_decentral.transport.combine import HALF_DTYPES
 
 
-def check_decay(**decays: float) -> None:
+def check_decay_factors(**decays: float) -> None:
     """Raise a SettingsError for a decay factor outside [0, 1)."""
     for name, value in decays.items():
         if not 0 <= value < 1:
@@ -32,15 +32,17 @@ Rate = float | Tensor
 """A learning rate: a scalar, or one per element, ``[P]``."""
 
 
-def invert_rate(rate: Rate) -> Rate:
-    """Return ``1 / rate``, or 0 where the rate is 0: such a step says nothing about the gradient."""
+def invert_learning_rate(rate: Rate) -> Rate:
+    """Return ``1 / rate`` to convert a parameter update into a gradient; return 0 where the learning rate is
+    0.
+    """
     if isinstance(rate, Tensor):
         return torch.where(rate == 0, rate, rate.reciprocal())
     return 1.0 / rate if rate else 0.0
 
 
 def add_scaled_(x: Tensor, y: Tensor, factor: Rate, sign: float = 1.0) -> Tensor:
-    """Add ``sign * factor * y`` to ``x`` in place; both are ``[W, P]``."""
+    """Add ``sign * factor * y`` to ``x`` in place; ``factor`` is a scalar or has one value per column."""
     if isinstance(factor, Tensor):
         return x.add_(y * factor, alpha=sign)
     return x.add_(y, alpha=sign * factor)
@@ -51,18 +53,20 @@ def get_state_dtype(x: Tensor) -> torch.dtype:
     return torch.float32 if x.dtype in HALF_DTYPES else x.dtype
 
 
-def init_zeros(state: State, name: str, x: Tensor) -> None:
+def init_zero_state(state: State, name: str, x: Tensor) -> None:
     """Set ``state[name]`` to zeros of the shape of ``x``, unless it came from a checkpoint."""
     if name not in state:
         state[name] = torch.zeros_like(x, dtype=get_state_dtype(x))
 
 
-def make_prepare(*zeros: str, before: bool = False) -> Callable[..., None]:
-    """Return a ``prepare`` hook that creates zero tensors, and optionally a copy of ``x`` as "before"."""
+def make_state_initializer(*zeros: str, before: bool = False) -> Callable[..., None]:
+    """Return a hook that initializes an averaging method's state: a zero tensor for each name in ``zeros``
+    and, if ``before`` is true, a copy of the parameters as ``state["before"]``.
+    """
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         for name in zeros:
-            init_zeros(state, name, x)
+            init_zero_state(state, name, x)
         if before:
             state.setdefault("before", x.clone())
 
@@ -70,7 +74,9 @@ def make_prepare(*zeros: str, before: bool = False) -> Callable[..., None]:
 
 
 def reset_state(x: Tensor, state: State) -> None:
-    """Move the reference point to ``x`` and zero all other vectors; counters keep their values."""
+    """Reset an averaging method's state to start from the parameters ``x``: its stored copies of the
+    parameters become ``x``, other tensors become zero, and counters keep their values.
+    """
     for name, item in state.items():
         if name in ("anchor", "before"):
             item.copy_(x)
@@ -79,7 +85,9 @@ def reset_state(x: Tensor, state: State) -> None:
 
 
 def get_scratch(state: State, name: str, x: Tensor, vectors: int = 1) -> Tensor:
-    """Return a reusable scratch tensor ``[W, vectors * P]`` of at least float32, with undefined contents."""
+    """Return the reusable buffer ``name``, with the rows of ``x`` and ``vectors`` times its columns. It is at
+    least float32, and its contents are undefined.
+    """
     memory = state.scratch.get(name)
     if memory is None:
         memory = state.scratch[name] = x.new_empty((len(x), vectors * x.shape[1]), dtype=get_state_dtype(x))
@@ -87,6 +95,6 @@ def get_scratch(state: State, name: str, x: Tensor, vectors: int = 1) -> Tensor:
 
 
 def compute_row_norms(x: Tensor) -> Tensor:
-    """Return the Euclidean norm of each row of ``[W, P]``, as ``[W, 1]`` in float64."""
+    """Return the Euclidean norm of each row of the matrix ``x``, as a float64 column."""
     lengths: Tensor = torch.linalg.vector_norm(x, dim=1, keepdim=True, dtype=get_state_dtype(x))
     return lengths.double()

@@ -14,7 +14,9 @@ from hf_decentral.names import Table
 
 @dataclass(frozen=True)
 class Row(AnyRow):
-    """One codec in the table, with the consensus step size that suits it."""
+    """One entry of the codec registry: how to build the codec, and the default step size ``gamma`` with which
+    compressed gossip moves towards the neighbours when it uses that codec.
+    """
 
     # `gamma(*arguments)` is the default consensus step size under error feedback; the less a codec sends, the
     # smaller. Tuned on MNIST with 16 workers on a ring and skewed data shards.

@@ -35,16 +35,19 @@ class Codec(ABC):
         self._scratch: dict[tuple[int, int, str, torch.device, torch.dtype], Tensor] = {}
 
     def fit(self, layout: Sequence[Span]) -> Codec:
-        """Return a codec for a bucket with this parameter layout; ``self`` if the layout does not matter."""
+        """Return a codec adapted to the offsets and shapes of the parameters in a flat bucket; ``self`` if
+        they do not matter.
+        """
         return self
 
     @abstractmethod
     def size(self, numel: int) -> int:
-        """Return the bytes of the message for ``numel`` elements."""
+        """Return the size in bytes of the compressed message for a vector of ``numel`` elements."""
 
     @abstractmethod
     def contraction(self, numel: int) -> float:
-        """Return ``delta`` in ``||x - C(x)||^2 <= (1 - delta) ||x||^2`` for ``numel`` elements.
+        """Return the share ``delta`` of a vector's squared norm that the compression ``C`` is sure to
+        preserve: ``||x - C(x)||^2 <= (1 - delta) ||x||^2`` for any ``x`` of ``numel`` elements.
 
         For a random codec this holds in expectation over ``tick`` (Karimireddy et al. 2019, arXiv
         1901.09847).
@@ -62,7 +65,7 @@ class Codec(ABC):
 
     @abstractmethod
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """Add ``weight * C(x)`` to ``out`` in place.
+        """Decode the message ``code``, and add ``weight`` times the result to ``out`` in place.
 
         Args:
             out: ``[P]``, float32 or float64.
@@ -70,13 +73,16 @@ class Codec(ABC):
             weight: a factor.
         """
 
-    def lose_(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Compress ``x`` into ``code``, and leave the compression error in ``x``; see :meth:`encode`."""
-        self.encode(x, code, tick)
-        self.add_(x, code, -1.0)
+    def encode_and_keep_error_(self, x: Tensor, message: Tensor, seed: int) -> None:
+        """Compress ``x`` into ``message`` as :meth:`encode` does, and overwrite ``x`` with the compression
+        error.
+        """
+        self.encode(x, message, seed)
+        self.add_(x, message, -1.0)
 
     def against(self, own: Tensor, row: int) -> Codec:
-        """Return the codec with which a worker decodes received messages; ``self`` if all decode alike.
+        """Return the codec with which one worker decodes its neighbours' messages. Override it if decoding is
+        relative to the worker's own message; the default returns ``self``.
 
         Args:
             own: the message ``[size(P)]`` that this worker sent in the same round.
@@ -107,15 +113,19 @@ def align_bytes(size: int) -> int:
     return -(-size // ALIGN_BYTES) * ALIGN_BYTES
 
 
-def split_for_cache(x: Tensor) -> Iterator[slice]:
-    """Yield slices of a vector that fit a CPU's cache; on an accelerator, one slice of all of it."""
+def iter_cache_sized_slices(x: Tensor) -> Iterator[slice]:
+    """Yield slices that split a vector into pieces that fit the CPU's cache; on an accelerator, yield a
+    single slice.
+    """
     step = CHUNK if x.device.type == "cpu" else max(1, x.numel())
     for begin in range(0, x.numel(), step):
         yield slice(begin, min(begin + step, x.numel()))
 
 
 def add_unfused_(out: Tensor, values: Tensor, weight: float) -> None:
-    """Add ``weight * values`` with the same rounding on every processor; ``values`` may be overwritten."""
+    """Add ``weight * values`` to ``out`` without a fused multiply-add, so that every processor rounds alike;
+    ``values`` may be overwritten.
+    """
     if abs(frexp(weight)[0]) == 0.5:  # a power of two: the product is exact, fused or not
         out.add_(values, alpha=weight)
     else:

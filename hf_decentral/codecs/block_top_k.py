@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from hf_decentral.codecs.base import Codec, Span, align_bytes
-from hf_decentral.codecs.sparse import count_selected
+from hf_decentral.codecs.sparse import count_selected_elements
 
 SIDE = 64
 BLOCK = SIDE * SIDE
@@ -20,8 +20,8 @@ _VALUE_BITS = 2  # the sign, and which of the block's two magnitudes
 _SCALE_BYTES = 4  # those magnitudes, in bfloat16
 
 
-class _Region(NamedTuple):
-    """A rectangle of a matrix that blocks of one shape cover."""
+class _BlockRegion(NamedTuple):
+    """A rectangular area of a weight matrix that is covered by a grid of equally shaped top-k blocks."""
 
     offset: int  # in the bucket
     stride: int  # between rows of the matrix
@@ -30,7 +30,8 @@ class _Region(NamedTuple):
 
 
 class BlockTopK(Codec):
-    """SparseLoCo's compressor. No block spans two parameters, so buckets do not change the result.
+    """A codec that sends the largest elements of each 64 x 64 block in 2 bits each, as in SparseLoCo. No
+    block spans two parameters, so buckets do not change the result.
 
     Args:
         density: fraction of each block that is sent, rounded up to a whole count.
@@ -42,26 +43,30 @@ class BlockTopK(Codec):
     def __init__(self, density: float, layout: Sequence[Span] = ()) -> None:
         super().__init__()
         self._density = density
-        regions: dict[tuple[int, int], list[_Region]] = {}
+        regions: dict[tuple[int, int], list[_BlockRegion]] = {}
         for span in layout:
             for shape, region in _cover_with_blocks(*span):
                 regions.setdefault(shape, []).append(region)
         self._batches = [_BlockBatch(shape, alike, density) for shape, alike in regions.items()]
 
     def fit(self, layout: Sequence[Span]) -> Codec:
-        """Return a codec whose blocks cover the parameters of this layout."""
+        """Return a new codec whose blocks tile the parameters at the offsets and shapes in ``layout``."""
         return BlockTopK(self._density, layout)
 
     def size(self, numel: int) -> int:
-        """Return the bytes of values, indices and scales."""
+        """Return the message size in bytes: the values, indices and scales of all blocks."""
         return align_bytes(sum(batch.nbytes for batch in self._batches))
 
     def contraction(self, numel: int) -> float:
-        """Return the worst case, in which one element holds nearly all of a block's norm."""
+        """Return the worst-case share of the squared norm that is preserved, which is reached when one
+        element holds nearly all of a block's norm.
+        """
         return 1 / BLOCK
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Write the scales, indices and 2-bit values of each block's largest elements."""
+        """Compress ``x`` into the message ``code``: the scales, indices and 2-bit values of each block's
+        largest elements.
+        """
         for batch, part in self._split_message(code):
             part.copy_(batch.encode(x))
 
@@ -72,22 +77,23 @@ class BlockTopK(Codec):
             out.index_add_(0, indices, values.to(out.dtype).mul_(weight))
         return out
 
-    def _split_message(self, code: Tensor) -> Iterator[tuple[_BlockBatch, Tensor]]:
+    def _split_message(self, message: Tensor) -> Iterator[tuple[_BlockBatch, Tensor]]:
         sizes = [batch.nbytes for batch in self._batches]
-        return zip(self._batches, code[: sum(sizes)].split_with_sizes(sizes), strict=True)
+        return zip(self._batches, message[: sum(sizes)].split_with_sizes(sizes), strict=True)
 
 
 class _BlockBatch:
-    """All blocks of one shape, which are encoded together.
+    """The top-k encoder and decoder for all blocks of one shape in a bucket, which it processes as
+    one batch.
 
     A block's indices are sorted. Their low bits are sent directly; the high part ``h`` of the ``i``-th sets
     bit ``h + i`` of a bitmap. For 128 of 4,096 that takes 7 bits an index instead of 12, at a fixed size.
     """
 
-    def __init__(self, shape: tuple[int, int], regions: Sequence[_Region], density: float) -> None:
+    def __init__(self, shape: tuple[int, int], regions: Sequence[_BlockRegion], density: float) -> None:
         self._height, self._width = shape
         self._regions = regions
-        self._count = count_selected(density, prod(shape))
+        self._count = count_selected_elements(density, prod(shape))
         self._low_bits = (prod(shape) // self._count).bit_length() - 1
         self._field_bits = self._low_bits + _VALUE_BITS
         self._bitmap_bits = self._count + ((prod(shape) - 1) >> self._low_bits)
@@ -104,22 +110,24 @@ class _BlockBatch:
         self.nbytes = self._blocks * _SCALE_BYTES + (self._bits + self._padding) // 8
 
     def encode(self, x: Tensor) -> Tensor:
-        """Return the message for these blocks of a bucket ``[P]``."""
+        """Return the bytes that encode the largest elements of this batch's blocks in the flat
+        bucket ``x``.
+        """
         blocks = torch.cat([self._extract_blocks(x, region) for region in self._regions])
         indices = blocks.abs().topk(self._count, sorted=False).indices.sort().values
-        scales, levels = _quantize(blocks.gather(1, indices))
+        scales, levels = _quantize_to_two_bits(blocks.gather(1, indices))
         bitmap = x.new_zeros((self._blocks, self._bitmap_bits), dtype=torch.uint8)
         bitmap.scatter_(1, (indices >> self._low_bits) + torch.arange(self._count, device=x.device), 1)
-        fields = _to_bits((indices << _VALUE_BITS | levels).short(), self._field_bits)
+        fields = _unpack_bits((indices << _VALUE_BITS | levels).short(), self._field_bits)
         bits = pad(torch.cat([bitmap, fields.flatten(1)], 1).flatten(), (0, self._padding))
-        return torch.cat([scales.view(torch.uint8).flatten(), _from_bits(bits.view(-1, 8))])
+        return torch.cat([scales.view(torch.uint8).flatten(), _pack_bits(bits.view(-1, 8))])
 
     def decode(self, message: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the indices into the bucket, and the values."""
+        """Decode a message into the flat bucket indices and the values of the elements that were sent."""
         scales, packed = message.tensor_split([self._blocks * _SCALE_BYTES])
-        bits = _to_bits(packed, 8).flatten()[: self._bits].view(self._blocks, -1)
+        bits = _unpack_bits(packed, 8).flatten()[: self._bits].view(self._blocks, -1)
         bitmap, fields = bits.tensor_split([self._bitmap_bits], 1)
-        fields = _from_bits(fields.short().reshape(self._blocks, self._count, -1)).long()
+        fields = _pack_bits(fields.short().reshape(self._blocks, self._count, -1)).long()
         ranks = torch.arange(self._count, device=message.device).repeat(self._blocks, 1)
         high = torch.searchsorted(bitmap.cumsum(1), ranks, right=True) - ranks
         indices = high << self._low_bits | fields >> _VALUE_BITS
@@ -129,25 +137,29 @@ class _BlockBatch:
         scales = scales.view(torch.bfloat16).view(-1, 2)
         return indices.flatten(), torch.cat([scales, -scales], 1).gather(1, fields & 3).flatten()
 
-    def _extract_blocks(self, x: Tensor, region: _Region) -> Tensor:
+    def _extract_blocks(self, x: Tensor, region: _BlockRegion) -> Tensor:
         shape = region.down, region.across, self._height, self._width
         strides = self._height * region.stride, self._width, region.stride, 1
         return x[region.offset :].as_strided(shape, strides).reshape(-1, self._height * self._width)
 
 
-def _cover_with_blocks(offset: int, shape: tuple[int, ...]) -> Iterator[tuple[tuple[int, int], _Region]]:
-    """Cover a parameter with blocks: longer ones for vectors and thin matrices, smaller ones at the edges."""
+def _cover_with_blocks(offset: int, shape: tuple[int, ...]) -> Iterator[tuple[tuple[int, int], _BlockRegion]]:
+    """Tile a parameter with 64 x 64 blocks, and yield each block shape with the region that it covers.
+    Vectors and thin matrices get longer blocks, and edges smaller ones.
+    """
     rows, columns = prod(shape[:1]), prod(shape[1:])
     if not rows * columns:
         return
-    vertical = _split_length(rows, BLOCK // min(columns, SIDE))
-    horizontal = _split_length(columns, BLOCK // min(rows, SIDE))
+    vertical = _split_into_block_runs(rows, BLOCK // min(columns, SIDE))
+    horizontal = _split_into_block_runs(columns, BLOCK // min(rows, SIDE))
     for (top, height, down), (left, width, across) in product(vertical, horizontal):
-        yield (height, width), _Region(offset + top * columns + left, columns, down, across)
+        yield (height, width), _BlockRegion(offset + top * columns + left, columns, down, across)
 
 
-def _split_length(length: int, step: int) -> Iterator[tuple[int, int, int]]:
-    """Yield start, size and count of the whole steps in a length, and of the remainder."""
+def _split_into_block_runs(length: int, step: int) -> Iterator[tuple[int, int, int]]:
+    """Split ``length`` into pieces of ``step``, and yield ``(start, size, count)`` for the full pieces and
+    then for the remainder.
+    """
     whole, rest = divmod(length, step)
     if whole:
         yield 0, step, whole
@@ -155,8 +167,10 @@ def _split_length(length: int, step: int) -> Iterator[tuple[int, int, int]]:
         yield length - rest, rest, 1
 
 
-def _quantize(values: Tensor) -> tuple[Tensor, Tensor]:
-    """Split each row's magnitudes at their mean; return the means of both parts, and each value's level."""
+def _quantize_to_two_bits(values: Tensor) -> tuple[Tensor, Tensor]:
+    """Quantize each row to 2 bits per value: the sign, and whether the magnitude is above the row's mean.
+    Return each row's two scales (its mean small and mean large magnitude) and the 2-bit levels.
+    """
     magnitudes = values.abs()
     # Where zeros were selected they get a level of their own, so that unused parameters do not move.
     large = magnitudes > magnitudes.mean(1, keepdim=True) * (magnitudes.amin(1, keepdim=True) > 0)
@@ -165,11 +179,11 @@ def _quantize(values: Tensor) -> tuple[Tensor, Tensor]:
     return scales.bfloat16(), 2 * (values < 0) + large
 
 
-def _to_bits(values: Tensor, width: int) -> Tensor:
+def _unpack_bits(values: Tensor, width: int) -> Tensor:
     shifts = torch.arange(width, dtype=values.dtype, device=values.device)
     return (values[..., None] >> shifts & 1).to(torch.uint8)
 
 
-def _from_bits(bits: Tensor) -> Tensor:
+def _pack_bits(bits: Tensor) -> Tensor:
     shifts = torch.arange(bits.shape[-1], dtype=bits.dtype, device=bits.device)
     return (bits << shifts).sum(-1, dtype=bits.dtype)

@@ -8,7 +8,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, split_for_cache
+from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, iter_cache_sized_slices
 
 BLOCK = 128  # elements that share a scale: a quarter of a bit each
 _MIN_SCALE = 1e-37  # a block of zeros must not divide by zero
@@ -26,28 +26,34 @@ class Blockwise(Codec):
         self._top: int = 2 ** (bits - 1) - 1
 
     def size(self, numel: int) -> int:
-        """Return the bytes of the blocks' scales and integers."""
+        """Return the message size in bytes for ``numel`` elements: a scale and the quantized integers of each
+        block.
+        """
         blocks = -(-numel // BLOCK)
         return align_bytes(blocks * (4 + BLOCK * self._bits // 8))
 
     def contraction(self, numel: int) -> float:
-        """Return the worst case: each element of a block but the largest is off by half a step."""
+        """Return the worst-case share of the squared norm that is preserved, when every element of a block
+        but the largest is off by half a quantization step.
+        """
         return 1.0 - max(0, min(numel, BLOCK) - 1) / (4.0 * self._top**2)
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Quantize ``x`` into ``code``."""
+        """Quantize ``x``, and write the scales and integers to the message buffer ``code``."""
         for _ in self._encode_chunks(x, code, tick):
             pass
 
-    def lose_(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Quantize ``x`` into ``code``, and leave the rounding error in ``x``."""
-        for span, blocks, scales in self._encode_chunks(x, code, tick):
+    def encode_and_keep_error_(self, x: Tensor, message: Tensor, seed: int) -> None:
+        """Quantize ``x`` into ``message``, and overwrite ``x`` with the rounding error."""
+        for span, blocks, scales in self._encode_chunks(x, message, seed):
             x[span].sub_(blocks.mul_(scales).view(-1)[: span.stop - span.start])
 
-    def _encode_chunks(self, x: Tensor, code: Tensor, tick: int) -> Iterator[tuple[slice, Tensor, Tensor]]:
-        """Encode chunk by chunk, and yield each one's slice, integers ``[blocks, BLOCK]`` and scales."""
-        for span in split_for_cache(x):
-            scales, words = self._split_message(code, x.numel(), span)
+    def _encode_chunks(self, x: Tensor, message: Tensor, seed: int) -> Iterator[tuple[slice, Tensor, Tensor]]:
+        """Quantize ``x`` into ``message`` in cache-sized chunks, and yield each chunk's slice, integers
+        ``[blocks, BLOCK]`` and scales.
+        """
+        for span in iter_cache_sized_slices(x):
+            scales, words = self._split_message(message, x.numel(), span)
             buffer = self._get_scratch("x", scales.numel() * BLOCK, x, torch.float32)
             buffer[: span.stop - span.start].copy_(x[span])
             buffer[span.stop - span.start :].zero_()
@@ -55,7 +61,7 @@ class Blockwise(Codec):
             magnitudes = self._get_scratch("magnitudes", blocks.numel(), x, torch.float32).view_as(blocks)
             torch.amax(torch.abs(blocks, out=magnitudes), 1, out=scales)
             scales.div_(self._top).clamp_(min=_MIN_SCALE)
-            self._round(blocks.div_(scales.unsqueeze(1)), tick)
+            self._round_to_integers(blocks.div_(scales.unsqueeze(1)), seed)
             # Signed, since torch converts to unsigned integers several times more slowly.
             digits = self._get_scratch("digits", blocks.numel(), x, torch.int8).view_as(blocks).copy_(blocks)
             if self._bits == 8:
@@ -65,12 +71,12 @@ class Blockwise(Codec):
                 torch.bitwise_left_shift(halves[:, 1], 4, out=words).bitwise_or_(halves[:, 0])
             yield span, blocks, scales.unsqueeze(1)
 
-    def _round(self, blocks: Tensor, tick: int) -> None:
+    def _round_to_integers(self, blocks: Tensor, seed: int) -> None:
         blocks.round_()
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
         """Add ``weight`` times the dequantized message to ``out``."""
-        for span in split_for_cache(out):
+        for span in iter_cache_sized_slices(out):
             scales, words = self._split_message(code, out.numel(), span)
             blocks = self._get_scratch("out", len(scales) * BLOCK, out, out.dtype).view(-1, BLOCK)
             if self._bits == 8:
@@ -84,26 +90,27 @@ class Blockwise(Codec):
             add_unfused_(out[span], blocks.view(-1)[: span.stop - span.start], weight)
         return out
 
-    def _split_message(self, code: Tensor, numel: int, span: slice) -> tuple[Tensor, Tensor]:
-        """Return views of a chunk's scales ``[blocks]`` and integers ``[blocks, bytes]``.
+    def _split_message(self, message: Tensor, numel: int, span: slice) -> tuple[Tensor, Tensor]:
+        """Return the views of a message that hold the scales ``[blocks]`` and the integers
+        ``[blocks, bytes]`` of the elements in the slice ``span``.
 
         In the message, all scales come first.
         """
         blocks = -(-numel // BLOCK)
         first, last = span.start // BLOCK, -(-span.stop // BLOCK)
         block_bytes = BLOCK * self._bits // 8
-        words = code[4 * blocks : (4 + block_bytes) * blocks].view(blocks, block_bytes)
-        return code[: 4 * blocks].view(torch.float32)[first:last], words[first:last]
+        words = message[4 * blocks : (4 + block_bytes) * blocks].view(blocks, block_bytes)
+        return message[: 4 * blocks].view(torch.float32)[first:last], words[first:last]
 
 
-class Stochastic(Blockwise):
-    """Rounds up or down at random, so that the decoded value is unbiased."""
+class StochasticBlockwise(Blockwise):
+    """Blockwise quantization with stochastic rounding, so that the decoded values are unbiased."""
 
     spreads = True
 
-    def _round(self, blocks: Tensor, tick: int) -> None:
+    def _round_to_integers(self, blocks: Tensor, seed: int) -> None:
         noise = self._get_scratch("magnitudes", blocks.numel(), blocks, torch.float32).view_as(blocks)
-        noise.uniform_(generator=torch.Generator(blocks.device).manual_seed(tick))
+        noise.uniform_(generator=torch.Generator(blocks.device).manual_seed(seed))
         blocks.add_(noise).floor_().clamp_(-self._top, self._top)
 
 

@@ -13,7 +13,8 @@ PLAIN = "plain"
 
 
 class StepRatio(NamedTuple):
-    """The optimizer steps that a method needs to reach plain All-Reduce's loss, relative to it.
+    """How many optimizer steps a method needs to reach the loss of uncompressed All-Reduce, as a multiple of
+    the steps that All-Reduce needs.
 
     Attributes:
         steps: the ratio.
@@ -27,7 +28,7 @@ class StepRatio(NamedTuple):
 
 
 class GradientFormat(NamedTuple):
-    """One value of ``averaging`` under All-Reduce.
+    """The properties of one format in which All-Reduce can send gradients, such as ``bf16`` or ``int4``.
 
     Attributes:
         step_ratio: for the planner.
@@ -70,14 +71,16 @@ GRADIENT_ONLY = tuple(name for name, row in FORMATS.items() if row.gossip_fallba
 
 
 def describe_format(name: str) -> str:
-    """Return a title such as ``"All-Reduce in 4 bits"``."""
+    """Return the display title of a gradient format, such as ``"All-Reduce in 4 bits"`` for ``"int4"``."""
     if bits := QUANTIZED.get(name):
         return f"All-Reduce in {bits} bit{'s' * (bits > 1)}"
     return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
 
 
 def check_for_all_reduce(averaging: str) -> None:
-    """Raise a :class:`SettingsError` unless All-Reduce has this averaging."""
+    """Raise a :class:`SettingsError` unless ``averaging`` names a gradient format that All-Reduce
+    supports.
+    """
     if averaging not in FORMATS:
         raise SettingsError(
             f"averaging={averaging!r} was given with topology='allreduce'",
@@ -87,7 +90,9 @@ def check_for_all_reduce(averaging: str) -> None:
 
 
 def check_for_gossip(averaging: str, where: str = "for gossip") -> None:
-    """Raise a :class:`SettingsError` if only All-Reduce has this averaging."""
+    """Raise a :class:`SettingsError` if ``averaging`` names a format that only All-Reduce supports, such as
+    ``int1``.
+    """
     if averaging in GRADIENT_ONLY:
         raise SettingsError(
             f"averaging={averaging!r} was given {where}",
@@ -98,5 +103,7 @@ def check_for_gossip(averaging: str, where: str = "for gossip") -> None:
 
 
 def for_gossip(averaging: str) -> str:
-    """Return what the gossip phase of ``then(..., allreduce)`` sends."""
+    """Return the averaging to use for gossip before a run switches to All-Reduce: ``averaging`` itself, or
+    its fallback if only All-Reduce supports it (``int4`` for ``int1``).
+    """
     return (averaging in FORMATS and FORMATS[averaging].gossip_fallback) or averaging

@@ -7,7 +7,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, split_for_cache
+from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, iter_cache_sized_slices
 
 
 class Half(Codec):
@@ -23,24 +23,28 @@ class Half(Codec):
         self._largest = torch.finfo(dtype).max
 
     def size(self, numel: int) -> int:
-        """Return two bytes per element, aligned."""
+        """Return the message size in bytes: two per element, rounded up for alignment."""
         return align_bytes(2 * numel)
 
     def contraction(self, numel: int) -> float:
-        """Return the bound of rounding to nearest, which holds within the dtype's range."""
+        """Return the worst-case share of the squared norm that the cast preserves, for values within the
+        dtype's range.
+        """
         return 1.0 - (torch.finfo(self._dtype).eps / 2) ** 2
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Clamp ``x`` and cast it into ``code``."""
+        """Clamp ``x`` to the 16-bit dtype's range, and write it in that dtype to the message buffer
+        ``code``.
+        """
         half = code[: 2 * x.numel()].view(self._dtype)
-        for span in split_for_cache(x):
+        for span in iter_cache_sized_slices(x):
             buffer = self._get_scratch("x", span.stop - span.start, x, x.dtype).copy_(x[span])
             half[span].copy_(self._zero_non_finite(buffer).clamp_(-self._largest, self._largest))
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
         """Add ``weight`` times the message's values to ``out``."""
         half = code[: 2 * out.numel()].view(self._dtype)
-        for span in split_for_cache(out):
+        for span in iter_cache_sized_slices(out):
             buffer = self._get_scratch("out", span.stop - span.start, out, out.dtype)
             add_unfused_(out[span], buffer.copy_(half[span]), weight)
         return out

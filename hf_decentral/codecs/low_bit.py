@@ -25,7 +25,8 @@ _HARMLESS = 0.25  # a residual up to this share of the gradient's norm
 
 
 class LowBitQuantizer:
-    """Encodes tiles of one shape as messages, one row of bytes for each tile.
+    """Compresses a batch of equally shaped gradient sub-matrices (tiles) into low-rank factors plus a
+    remainder in 1 or 2 bits per element. Each tile becomes one row of bytes.
 
     A message holds, for each row and column, a bf16 scale, an exponent and ``rank`` integers; then the packed
     levels. An element that is not finite makes its tile's scales so, and reaches every worker.
@@ -41,7 +42,8 @@ class LowBitQuantizer:
         self._sketch = torch.randn(rank, height, generator=draw, dtype=torch.float32, device="cpu").to(device)
 
     def encode(self, tiles: Tensor, residual: Tensor, norms: Tensor) -> Tensor:
-        """Return the message ``[N, bytes]`` for ``tiles + residual``, and leave its error in ``residual``.
+        """Quantize ``N`` gradient tiles with error feedback: return the message ``[N, bytes]`` for
+        ``tiles + residual``, and store the new quantization error in ``residual``.
 
         Args:
             tiles: ``[N, height, width]``; overwritten.
@@ -50,33 +52,41 @@ class LowBitQuantizer:
         """
         with _without_autocast(tiles):
             used = _apply_error_feedback(tiles, residual, norms)
-            exponents, factors = self._factorize(residual, used, scratch=tiles)
-            residual.baddbmm_(*self._scale_factors(exponents, factors), alpha=-1)
-            scales, words = self._round(residual, used, scratch=tiles)
+            exponents, factors = self._compute_low_rank_factors(residual, used, scratch=tiles)
+            residual.baddbmm_(*self._dequantize_factors(exponents, factors), alpha=-1)
+            scales, words = self._quantize_remainder(residual, used, scratch=tiles)
         parts = scales, exponents, factors, words
         return torch.cat([part.view(torch.uint8).view(len(tiles), -1) for part in parts], 1)
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
-        """Return ``weight`` times the tiles ``[N, height, width]`` of a message, in float32."""
+        """Dequantize a message into float32 gradient tiles ``[N, height, width]``, multiplied by
+        ``weight``.
+        """
         lines = sum(self._sides)
         _, exponents, factors, words = message.tensor_split([k * lines for k in (2, 3, 3 + self._rank)], 1)
         factors = factors.view(torch.int8).view(-1, self._rank, lines)
         with _without_autocast(message):
-            tiles = torch.bmm(*self._scale_factors(exponents[:, None], factors))
-        rows, columns = self._split_sides(self.scales(message)[:, None].float())
+            tiles = torch.bmm(*self._dequantize_factors(exponents[:, None], factors))
+        rows, columns = self._split_rows_and_columns(self.scales(message)[:, None].float())
         levels = self._levels.index_select(0, words.int().flatten()).view_as(tiles)
         tiles.addcmul_(levels.mul_(rows), columns)
         return tiles if weight == 1 else tiles.mul_(weight)
 
     def scales(self, message: Tensor) -> Tensor:
-        """Return the row and column scales ``[N, height + width]`` of a message."""
+        """Return a view of the row and column quantization scales in a message,
+        ``[tiles, height + width]``.
+        """
         return message.view(torch.bfloat16)[:, : sum(self._sides)]
 
-    def _factorize(self, total: Tensor, used: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the exponents ``[N, 1, height + width]`` and integers ``[N, rank, height + width]``."""
+    def _compute_low_rank_factors(
+        self, tiles: Tensor, nonzero_mask: Tensor, scratch: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        """Approximate each of ``N`` tiles by two low-rank int8 factors. Return the power-of-two exponents of
+        its rows and columns, ``[N, 1, height + width]``, and both factors, ``[N, rank, height + width]``.
+        """
         # Rows and columns are brought to one size first, or the error of large ones would drown small ones.
-        rows, columns = map(_floor_power_of_two, _fit_magnitudes(total, scratch))
-        even = torch.mul(total, used / rows, out=scratch).div_(columns)
+        rows, columns = map(_floor_power_of_two, _fit_row_column_scales(tiles, scratch))
+        even = torch.mul(tiles, nonzero_mask / rows, out=scratch).div_(columns)
         start = torch.bmm(self._sketch.expand(len(even), -1, -1), even)
         right = _orthonormalize(_orthonormalize(start @ even.mT) @ even)
         steps = right.abs().amax(2, keepdim=True).div_(_LARGEST_FACTOR).clamp_(min=_SMALLEST_UNIT)
@@ -86,35 +96,42 @@ class LowBitQuantizer:
         exponents = torch.cat([rows.mT * unit, columns], 2).view(torch.int32) >> _MANTISSA
         return exponents.to(torch.uint8), torch.cat([left.div_(unit).round_(), right], 2).to(torch.int8)
 
-    def _round(self, total: Tensor, used: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the scales and the packed levels, and leave the residual in ``total``."""
-        rows, columns = _fit_magnitudes(total, scratch)
+    def _quantize_remainder(
+        self, tiles: Tensor, nonzero_mask: Tensor, scratch: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        """Quantize ``tiles`` to 1 or 2 bits per element, and overwrite them with the rounding error. Return
+        the row and column scales and the packed bits.
+        """
+        rows, columns = _fit_row_column_scales(tiles, scratch)
         columns.mul_(step := _STEP[self._bits])
         # No level is zero, so rows and columns of zeros get a scale of zero.
-        sent_rows = torch.threshold(rows.mT, _SMALLEST_ROW, 0.0).mul_(used)
+        sent_rows = torch.threshold(rows.mT, _SMALLEST_ROW, 0.0).mul_(nonzero_mask)
         sent_columns = torch.threshold(columns, step * _SMALLEST_COLUMN, 0.0)
         scales = torch.cat([sent_rows, sent_columns], 2).bfloat16()
         if self._bits == 1:
-            levels = torch.copysign(self._levels[0, 0], total, out=scratch)
+            levels = torch.copysign(self._levels[0, 0], tiles, out=scratch)
         else:
-            levels = torch.div(total, rows, out=scratch).div_(columns)
+            levels = torch.div(tiles, rows, out=scratch).div_(columns)
             levels.floor_().add_(0.5).clamp_(-self._top, self._top)
         words = (levels.view(-1, len(self._places)) @ self._places).add_(255 / 2).to(torch.uint8)
-        rows, columns = self._split_sides(scales.float())
-        total.addcmul_(levels.mul_(rows), columns, value=-1)
+        rows, columns = self._split_rows_and_columns(scales.float())
+        tiles.addcmul_(levels.mul_(rows), columns, value=-1)
         return scales, words
 
-    def _scale_factors(self, exponents: Tensor, factors: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the factors ``[N, height, rank]`` and ``[N, rank, width]`` in float32."""
-        return self._split_sides(factors * (exponents.int() << _MANTISSA).view(torch.float32))
+    def _dequantize_factors(self, exponents: Tensor, factors: Tensor) -> tuple[Tensor, Tensor]:
+        """Convert the int8 low-rank factors of ``N`` tiles to float32 with their power-of-two exponents, and
+        return the left ``[N, height, rank]`` and the right one ``[N, rank, width]``.
+        """
+        return self._split_rows_and_columns(factors * (exponents.int() << _MANTISSA).view(torch.float32))
 
-    def _split_sides(self, lines: Tensor) -> tuple[Tensor, Tensor]:
-        rows, columns = torch.split(lines, self._sides, 2)
+    def _split_rows_and_columns(self, values: Tensor) -> tuple[Tensor, Tensor]:
+        rows, columns = torch.split(values, self._sides, 2)
         return rows.mT, columns
 
 
 def _apply_error_feedback(tiles: Tensor, residual: Tensor, norms: Tensor) -> Tensor:
-    """Add the tiles to their residuals, and return which of them are not zero.
+    """Add the gradient tiles to their error-feedback ``residual`` in place, and return a mask of the tiles
+    whose gradient is not zero.
 
     A spike's residual is dropped, since it would undo the clipping. Its size alone does not show that: in
     so few bits, the residual of a sparse gradient grows to several gradients before it is sent.
@@ -128,8 +145,10 @@ def _apply_error_feedback(tiles: Tensor, residual: Tensor, norms: Tensor) -> Ten
     return used
 
 
-def _fit_magnitudes(tiles: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
-    """Return rows ``[N, height, 1]`` and columns ``[N, 1, width]`` whose product fits the magnitudes."""
+def _fit_row_column_scales(tiles: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
+    """Return row scales ``[N, height, 1]`` and column scales ``[N, 1, width]`` whose product approximates the
+    absolute values of ``N`` tiles.
+    """
     magnitudes = torch.abs(tiles, out=scratch)
     rows = magnitudes.mean(2, keepdim=True).clamp_(min=_SMALLEST_ROW)
     columns = rows.reciprocal().mT @ magnitudes
@@ -138,7 +157,8 @@ def _fit_magnitudes(tiles: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _orthonormalize(rows: Tensor) -> Tensor:
-    """Return orthonormal rows with the same span; those that depend on earlier ones come out shorter.
+    """Orthonormalize the rows of each matrix in a batch; linearly dependent rows come out with a norm below
+    one.
 
     Shifted Cholesky QR, since GPUs run it for a whole batch at once, and Householder QR matrix by matrix.
     """

@@ -13,7 +13,7 @@ from hf_decentral.errors import out_of_range
 
 
 class LowRank(Codec):
-    """Projects each matrix onto its few leading directions.
+    """A codec that sends each weight matrix as two low-rank factors.
 
     One power step from a random start, as in PowerSGD and PowerGossip (Vogels et al. 2019, arXiv 1905.13727;
     2020, arXiv 2008.01425, where both ends of an edge take the step together; here the sender takes it).
@@ -27,17 +27,21 @@ class LowRank(Codec):
         self._layout = tuple(layout)
 
     def fit(self, layout: Sequence[Span]) -> LowRank:
-        """Return a codec for the matrices of this layout."""
+        """Return a new codec that factorizes the parameters at the offsets and shapes in ``layout``."""
         return LowRank(self._rank, layout)
 
     def size(self, numel: int) -> int:
-        """Return four bytes for each element of the factors and of the uncompressed parameters."""
+        """Return the message size in bytes: four for each element of the factors and of the uncompressed
+        parameters.
+        """
         return align_bytes(
             4 * sum(min(self._rank * (m + n), m * n) for _, m, n in self._list_matrices(numel))
         )
 
     def contraction(self, numel: int) -> float:
-        """Return the smallest ``rank / min(m, n)``, the share that random directions keep on average."""
+        """Return the expected share of the squared norm that is preserved: the smallest
+        ``rank / min(rows, columns)`` among the factorized matrices.
+        """
         shares = [
             self._rank / min(rows, columns)
             for _, rows, columns in self._list_matrices(numel)
@@ -46,7 +50,9 @@ class LowRank(Codec):
         return min(shares, default=1.0)
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Write each matrix's factors, or the matrix itself if that is smaller."""
+        """Write the low-rank factors of each matrix in ``x`` to the message ``code``, or the matrix itself if
+        that is smaller.
+        """
         buffer = zero_non_finite_(self._get_scratch("x", x.numel(), x, torch.float32).copy_(x))
         for matrix, left, right in self._split_message(buffer, code):
             if right is None:
@@ -62,7 +68,9 @@ class LowRank(Codec):
             torch.matmul(matrix.T, left, out=right).mul_(scale)
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """Add ``weight`` times each product of factors to ``out``."""
+        """Rebuild each matrix from its factors in the message ``code``, and add ``weight`` times it to
+        ``out``.
+        """
         for matrix, left, right in self._split_message(out, code):
             if right is None:
                 matrix.add_(left, alpha=weight)
@@ -74,9 +82,11 @@ class LowRank(Codec):
         whole: tuple[Span, ...] = ((0, (numel,)),)
         return list_matrices(self._layout or whole)
 
-    def _split_message(self, x: Tensor, code: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor | None]]:
-        """Yield each matrix with its two factors in the message, or with its uncompressed copy and None."""
-        words, at = code.view(torch.float32), 0
+    def _split_message(self, x: Tensor, message: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor | None]]:
+        """Yield, for each parameter, its matrix view of ``x`` and the views of its left and right factors in
+        ``message``. For an uncompressed parameter those are its copy and None.
+        """
+        words, at = message.view(torch.float32), 0
         for offset, rows, columns in self._list_matrices(x.numel()):
             matrix = x[offset : offset + rows * columns].view(rows, columns)
             length = min(self._rank * (rows + columns), rows * columns)

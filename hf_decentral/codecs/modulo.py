@@ -8,7 +8,7 @@ from copy import copy
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, align_bytes, split_for_cache
+from hf_decentral.codecs.base import Codec, align_bytes, iter_cache_sized_slices
 
 BLOCK = 128  # elements whose digits are packed together
 
@@ -42,22 +42,28 @@ class Modulo(Codec):
         self._row = 0
 
     def to(self, device: torch.device) -> Modulo:
-        """Move :attr:`widest` to a device, and return ``self``."""
+        """Move the codec's only tensor, the largest decoded differences, to ``device``, and return
+        ``self``.
+        """
         self.widest = self.widest.to(device)
         return self
 
     def size(self, numel: int) -> int:
-        """Return the bytes of the digits, padded to whole blocks."""
+        """Return the message size in bytes: ``bits`` per element, padded to whole blocks."""
         return align_bytes(-(-numel // BLOCK) * BLOCK * self._bits // 8)
 
     def contraction(self, numel: int) -> float:
-        """Return 0: the error does not shrink with the input."""
+        """Return 0 as the guaranteed share of the squared norm that is preserved, since the rounding error
+        does not shrink with the input.
+        """
         return 0.0
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Write each element's quantization index, modulo the number of levels."""
+        """Quantize ``x``, and write each element's index modulo the number of levels to the message
+        ``code``.
+        """
         offset = random.Random(tick).random()
-        for span in split_for_cache(x):
+        for span in iter_cache_sized_slices(x):
             words = self._slice_message(code, span)
             digits = self._get_scratch("digits", len(words) * 8 // self._bits, x, torch.uint8)
             buffer = self._get_scratch("x", span.stop - span.start, x, x.dtype).copy_(x[span])
@@ -73,13 +79,16 @@ class Modulo(Codec):
             packed.bitwise_or_(halves[:, 0])
 
     def against(self, own: Tensor, row: int) -> Codec:
-        """Return a codec that decodes ``C(x_j) - C(x_i)``, where ``own`` is the message for ``x_i``."""
+        """Return a codec for the local worker ``row`` that decodes each received message as its difference
+        from ``own``, the message that this worker sent.
+        """
         bound = copy(self)
         bound._own, bound._row = own, row
         return bound
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """Add ``weight`` times the difference between a message and the worker's own; update :attr:`widest`.
+        """Add ``weight`` times the decoded difference between the message ``code`` and this worker's own
+        message to ``out``, and record the largest difference in :attr:`widest`.
 
         It adds nothing for the own message, or before :meth:`against`, since only differences can be decoded.
         """
@@ -87,9 +96,9 @@ class Modulo(Codec):
         if own is None or code.data_ptr() == own.data_ptr():
             return out
         widest = self.widest[self._row]
-        for span in split_for_cache(out):
+        for span in iter_cache_sized_slices(out):
             theirs, mine = (
-                self._unpack_digits(word, span, out, name) for word, name in ((code, "a"), (own, "b"))
+                self._unpack_indices(word, span, out, name) for word, name in ((code, "a"), (own, "b"))
             )
             buffer = self._get_scratch("theirs", len(theirs), out, out.dtype).copy_(theirs)
             turns = self._get_scratch("turns", len(theirs), out, out.dtype).copy_(mine)
@@ -103,15 +112,19 @@ class Modulo(Codec):
             out[span].add_(buffer.masked_fill_(unknown, torch.nan), alpha=weight * self._step)
         return out
 
-    def _slice_message(self, code: Tensor, span: slice) -> Tensor:
-        """Return the message's bytes for a chunk, in whole blocks."""
+    def _slice_message(self, message: Tensor, span: slice) -> Tensor:
+        """Return the bytes of a message that encode the elements in the slice ``span``, rounded up to whole
+        blocks.
+        """
         begin, end = span.start, span.start + -(-(span.stop - span.start) // BLOCK) * BLOCK
-        return code[begin * self._bits // 8 : end * self._bits // 8]
+        return message[begin * self._bits // 8 : end * self._bits // 8]
 
-    def _unpack_digits(self, code: Tensor, span: slice, like: Tensor, name: str) -> Tensor:
-        """Unpack a chunk's digits into a scratch tensor, and return it."""
-        words = self._slice_message(code, span)
-        digits = self._get_scratch(name, len(words) * 8 // self._bits, like, torch.uint8)
+    def _unpack_indices(self, message: Tensor, span: slice, like: Tensor, scratch_name: str) -> Tensor:
+        """Return the quantization indices of the elements in the slice ``span``, unpacked from a message to
+        one byte each in a scratch tensor.
+        """
+        words = self._slice_message(message, span)
+        digits = self._get_scratch(scratch_name, len(words) * 8 // self._bits, like, torch.uint8)
         if self._bits == 8:
             digits.copy_(words)
         else:

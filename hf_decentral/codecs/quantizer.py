@@ -30,35 +30,39 @@ def _find_absmax(tiles: Tensor) -> Tensor:
     return tiles.abs().amax((1, 2))[:, None]
 
 
-def _compute_scales(total: Tensor, levels: int) -> Tensor:
+def _compute_scales(tiles: Tensor, levels: int) -> Tensor:
     """Return the row and column scales ``[N, height + width]`` of tiles ``[N, height, width]``."""
-    size = total.abs()
+    size = tiles.abs()
     rows = size.amax(2).clamp_(min=_SMALLEST_ROW)
     columns = size.div_(rows[:, :, None]).amax(1).div_(levels).clamp_(min=_SMALLEST_COLUMN)
     return torch.cat([rows, columns], 1)
 
 
-def _quantize(total: Tensor, scales: Tensor, packed: bool) -> Tensor:
-    """Return the values of the message's bytes, and leave the residual in ``total``."""
-    _, height, width = total.shape
+def _quantize(tiles: Tensor, scales: Tensor, packed: bool) -> Tensor:
+    """Round ``tiles`` to integer multiples of their row and column scales, and overwrite them with the
+    rounding error. Return the integers, two per byte value if ``packed``.
+    """
+    _, height, width = tiles.shape
     rows, columns = scales[:, :height, None], scales[:, None, -width:]
     step = rows * columns
-    integers = torch.div(total, step, out=step).round_()
+    integers = torch.div(tiles, step, out=step).round_()
     # Packed, a byte holds an element of the tile's upper half and one of its lower half.
     half = height // 2
     words = integers[:, :half].add(integers[:, half:], alpha=16) if packed else integers.clone()
-    total.addcmul_(integers.mul_(columns), rows, value=-1)
+    tiles.addcmul_(integers.mul_(columns), rows, value=-1)
     return words
 
 
-def _dequantize(words: Tensor, scales: Tensor, packed: bool) -> Tensor:
-    """Return the tiles ``[N, height, width]``."""
-    _, half, width = words.shape
+def _dequantize(integers: Tensor, scales: Tensor, packed: bool) -> Tensor:
+    """Rebuild float gradient tiles ``[N, height, width]`` from quantized integers and their row and column
+    scales; ``packed`` means two 4-bit integers per value.
+    """
+    _, half, width = integers.shape
     rows, columns = scales[:, :-width, None], scales[:, None, -width:]
     if not packed:
-        return words.mul(columns).mul_(rows)
-    high = words.mul(1 / 16).round_()
-    low = words.sub(high, alpha=16)
+        return integers.mul(columns).mul_(rows)
+    high = integers.mul(1 / 16).round_()
+    low = integers.sub(high, alpha=16)
     return torch.cat([low.mul_(columns).mul_(rows[:, :half]), high.mul_(columns).mul_(rows[:, half:])], 1)
 
 
@@ -67,7 +71,8 @@ _without_compiler: set[torch.device] = set()
 
 
 class Quantizer:
-    """Encodes tiles of one shape as messages, one row of bytes for each tile.
+    """Quantizes a batch of equally shaped gradient sub-matrices (tiles) to 8 or 4 bits, with row and column
+    scales and error feedback. Each tile becomes one row of bytes.
 
     An element that is not finite makes its row's scale so, and reaches every worker as in a plain mean.
     """
@@ -77,7 +82,9 @@ class Quantizer:
         self._set_kernels(_EAGER)
 
     def encode(self, tiles: Tensor, residual: Tensor) -> Tensor:
-        """Return the message ``[N, bytes]`` for ``tiles + residual``, and leave its error in ``residual``."""
+        """Quantize ``N`` gradient tiles with error feedback: return the message ``[N, bytes]`` for
+        ``tiles + residual``, and store the new quantization error in ``residual``.
+        """
         levels = _LEVELS[self._bits]
         # Detached, or compiled code would be specific to the tensors that these are views of.
         largest, residual = self._find_absmax(tiles.detach()), residual.detach()
@@ -91,7 +98,9 @@ class Quantizer:
         return torch.cat([scales.view(torch.int8), words.flatten(1)], 1)
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
-        """Return ``weight`` times the tiles ``[N, height, width]`` of a message, in float32."""
+        """Dequantize a message into float32 gradient tiles ``[N, height, width]``, multiplied by
+        ``weight``.
+        """
         scales = self.scales(message).float()
         if weight != 1:
             scales[:, : self._height].mul_(weight)
@@ -99,11 +108,14 @@ class Quantizer:
         return self._dequantize(words.float(), scales, self._bits == 4)
 
     def scales(self, message: Tensor) -> Tensor:
-        """Return the row and column scales ``[N, height + width]`` of a message."""
+        """Return a view of the row and column quantization scales in a message,
+        ``[tiles, height + width]``.
+        """
         return message.view(torch.bfloat16)[:, : self._height + self._width]
 
     def fuse(self, counts: Iterable[int], device: torch.device) -> bool:
-        """Compile for these tile counts now; return False if that or the check of the kernels failed.
+        """Compile the quantization kernels with ``torch.compile`` for batches of each size in ``counts``.
+        Return False, and stay eager, if compiling fails or the results differ from eager torch.
 
         Later calls never compile, since they may run beside backward: what does not fit runs eagerly.
         """
@@ -127,7 +139,9 @@ class Quantizer:
         self._find_absmax, self._compute_scales, self._quantize, self._dequantize = functions
 
     def _check_kernels(self, count: int, device: torch.device) -> None:
-        """Raise unless decoding is bitwise that of eager torch, and the residual is what is missing."""
+        """Check the compiled kernels on ``count`` random tiles: decoding must equal eager torch bit for bit,
+        and decoded values plus residual must give the input.
+        """
         draw = torch.Generator(device).manual_seed(0)
         tiles = torch.rand(count, self._height, self._width, generator=draw, device=device).float().sub_(0.5)
         residual = torch.zeros_like(tiles)
@@ -139,20 +153,25 @@ class Quantizer:
 
 
 class TileQuantizer(Protocol):
-    """The interface of a gradient format's quantizer."""
+    """The interface for quantizing batches of gradient sub-matrices (tiles) with error feedback."""
 
     def encode(self, tiles: Tensor, residual: Tensor, *state: Any, **options: Any) -> Tensor:
-        """Return the message for ``tiles + residual``, and leave its error in ``residual``."""
+        """Quantize ``tiles + residual`` into a message of bytes, and store the new quantization error in
+        ``residual``.
+        """
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
-        """Return ``weight`` times the tiles of a message, in float32."""
+        """Dequantize a message into float32 gradient tiles, multiplied by ``weight``."""
 
     def scales(self, message: Tensor) -> Tensor:
-        """Return the scales of a message; one is not finite if an element was not."""
+        """Return the quantization scales in a message. A scale that is not finite reveals a gradient that was
+        not.
+        """
 
 
 def make_quantizer(bits: int, rank: int, height: int, width: int, device: torch.device) -> TileQuantizer:
-    """Return a new quantizer for the tiles of a chunk, given its ``bits``, ``rank`` and tile shape.
+    """Return a quantizer to ``bits`` bits for gradient sub-matrices (tiles) of shape ``[height, width]``; it
+    adds low-rank factors if ``rank`` is above 0.
 
     With a ``rank`` above 0, its ``encode`` also takes the tiles' norms.
     """

@@ -23,19 +23,23 @@ class _Sparsifier(Codec):
         self._fraction = fraction
 
     def contraction(self, numel: int) -> float:
-        """Return ``k / numel``: a lower bound for top-k, and the expectation for random-k."""
-        return count_selected(self._fraction, numel) / max(1, numel)
+        """Return the share of the squared norm that is preserved, which is the fraction of elements sent: a
+        lower bound for top-k, and the expectation for random-k.
+        """
+        return count_selected_elements(self._fraction, numel) / max(1, numel)
 
 
 class TopK(_Sparsifier):
     """Sends the largest elements by magnitude, with indices (Aji and Heafield 2017, arXiv 1704.05021)."""
 
     def size(self, numel: int) -> int:
-        """Return four bytes for each index and four for each value."""
-        return align_bytes(8 * count_selected(self._fraction, numel))
+        """Return the message size in bytes: four for the index and four for the value of each selected
+        element.
+        """
+        return align_bytes(8 * count_selected_elements(self._fraction, numel))
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Write the indices and values of the largest elements."""
+        """Write the indices and values of the largest elements of ``x`` to the message ``code``."""
         indices, values = self._split_message(code, x.numel())
         magnitudes = zero_non_finite_(
             torch.abs(x, out=self._get_scratch("magnitudes", x.numel(), x, x.dtype))
@@ -45,13 +49,13 @@ class TopK(_Sparsifier):
         values.copy_(zero_non_finite_(x[largest]))
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """Add ``weight`` times the values to ``out`` at their indices."""
+        """Add ``weight`` times the sparse values in the message ``code`` to ``out``, at their indices."""
         indices, values = self._split_message(code, out.numel())
         return out.index_add_(0, indices, values.to(out.dtype), alpha=weight)
 
-    def _split_message(self, code: Tensor, numel: int) -> tuple[Tensor, Tensor]:
-        k = count_selected(self._fraction, numel)
-        return code[: 4 * k].view(torch.int32), code[4 * k : 8 * k].view(torch.float32)
+    def _split_message(self, message: Tensor, numel: int) -> tuple[Tensor, Tensor]:
+        k = count_selected_elements(self._fraction, numel)
+        return message[: 4 * k].view(torch.int32), message[4 * k : 8 * k].view(torch.float32)
 
 
 class RandomK(_Sparsifier):
@@ -62,43 +66,47 @@ class RandomK(_Sparsifier):
     """
 
     def size(self, numel: int) -> int:
-        """Return eight bytes for the start index and four for each value."""
-        return align_bytes(8 + 4 * count_selected(self._fraction, numel)) if numel else 0
+        """Return the message size in bytes: eight for the start index, and four for each selected value."""
+        return align_bytes(8 + 4 * count_selected_elements(self._fraction, numel)) if numel else 0
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
-        """Write a start index that is drawn from ``tick``, and the slice's values."""
+        """Write a random slice of ``x`` and its start index to the message ``code``; ``tick`` is the random
+        seed.
+        """
         if not x.numel():
             return
         start = random.Random(tick).randrange(x.numel())
         code[:8].view(torch.int64).fill_(start)
-        first, rest = self._slice_wrapped(x, start)
-        values = self._view_values(code, x.numel())
+        first, rest = self._slice_with_wraparound(x, start)
+        values = self._view_message_values(code, x.numel())
         values[: len(first)].copy_(first)
         values[len(first) :].copy_(rest)
         zero_non_finite_(values)
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
-        """Add ``weight`` times the values to their slice of ``out``."""
+        """Add ``weight`` times the values in the message ``code`` to the slice of ``out`` that they were
+        taken from.
+        """
         if not out.numel():
             return out
-        values = self._view_values(code, out.numel())
+        values = self._view_message_values(code, out.numel())
         start = code[:8].view(torch.int64)
         if out.is_cuda:  # reading the start index would synchronize with the GPU
             run = torch.arange(len(values), device=out.device).add_(start).remainder_(out.numel())
             return out.index_add_(0, run, values.to(out.dtype), alpha=weight)
-        first, rest = self._slice_wrapped(out, int(start))
+        first, rest = self._slice_with_wraparound(out, int(start))
         first.add_(values[: len(first)].to(out.dtype), alpha=weight)
         rest.add_(values[len(first) :].to(out.dtype), alpha=weight)
         return out
 
-    def _slice_wrapped(self, x: Tensor, start: int) -> tuple[Tensor, Tensor]:
-        end = start + count_selected(self._fraction, x.numel())
+    def _slice_with_wraparound(self, x: Tensor, start: int) -> tuple[Tensor, Tensor]:
+        end = start + count_selected_elements(self._fraction, x.numel())
         return x[start:end], x[: max(0, end - x.numel())]
 
-    def _view_values(self, code: Tensor, numel: int) -> Tensor:
-        return code[8 : 8 + 4 * count_selected(self._fraction, numel)].view(torch.float32)
+    def _view_message_values(self, message: Tensor, numel: int) -> Tensor:
+        return message[8 : 8 + 4 * count_selected_elements(self._fraction, numel)].view(torch.float32)
 
 
-def count_selected(fraction: float, numel: int) -> int:
+def count_selected_elements(fraction: float, numel: int) -> int:
     """Return how many of ``numel`` elements are sent: the fraction rounded up, and at least one."""
     return min(numel, max(1, math.ceil(fraction * numel)))

@@ -36,8 +36,8 @@ _OVERHEAD = 0.55  # bits per element for factors, scales and padding, which set 
 _WORTHWHILE = 0.8  # of the bytes in 4 bits; matrices that would need more are sent in 4 bits
 
 
-class Rows(NamedTuple):
-    """Consecutive rows of a gradient, seen as a matrix."""
+class RowRange(NamedTuple):
+    """A range of consecutive rows of one parameter's gradient, which is viewed as a matrix."""
 
     name: str
     first: int
@@ -47,7 +47,8 @@ class Rows(NamedTuple):
 
 @dataclass(frozen=True)
 class Chunk:
-    """Gradients that are sent together.
+    """A group of gradients that is quantized and sent as one tensor of equally shaped sub-matrices
+    (tiles).
 
     Attributes:
         parts: the row ranges of gradients that it holds.
@@ -56,22 +57,22 @@ class Chunk:
         rank: of the factors that go with a tile in one or two bits.
     """
 
-    parts: tuple[Rows, ...]
+    parts: tuple[RowRange, ...]
     shape: tuple[int, int, int]
     bits: int | None
     rank: int = 0
 
     @property
     def message_bits(self) -> int:
-        """The bits that are sent for all its tiles, with scales and factors."""
+        """The size in bits of this chunk's quantized message, including scales and low-rank factors."""
         count, height, width = self.shape
         if self.bits is None:
             return count * torch.finfo(torch.float32).bits
         factors = _FACTOR_BITS * (self.rank + 1) if self.rank else 0  # with their exponents
         return count * (self.bits * height * width + (SCALE_BITS + factors) * (height + width))
 
-    def spans(self) -> Iterator[tuple[Rows, slice]]:
-        """Yield each part with the range of its tiles."""
+    def spans(self) -> Iterator[tuple[RowRange, slice]]:
+        """Yield each gradient row range in this chunk, with the slice of the chunk's tiles that holds it."""
         _, height, width = self.shape
         end = 0
         for part in self.parts:
@@ -79,21 +80,29 @@ class Chunk:
             yield part, slice(begin, end)
 
     def gather(self, flat: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
-        """Return the tiles of flat gradients."""
+        """Copy this chunk's gradients from ``flat`` (flattened, by parameter name) into a new zero-padded
+        tensor ``[tiles, height, width]``.
+        """
         like = flat[self.parts[0].name]
         padded = sum(part.height * part.width for part in self.parts) < math.prod(self.shape)
         tiles = (like.new_zeros if padded else like.new_empty)(self.shape, dtype=dtype)
-        tiled, plain = zip(*self._pair_views(tiles, flat), strict=True)
+        tiled, plain = zip(*self._iter_matching_views(tiles, flat), strict=True)
         torch._foreach_copy_(tiled, plain)
         return tiles
 
     def scatter(self, tiles: Tensor, flat: Mapping[str, Tensor]) -> None:
-        """Write tiles back into flat gradients."""
-        tiled, plain = zip(*self._pair_views(tiles.view(self.shape), flat), strict=True)
+        """Copy this chunk's tensor ``[tiles, height, width]`` back into the flattened gradients; the inverse
+        of :meth:`gather`.
+        """
+        tiled, plain = zip(*self._iter_matching_views(tiles.view(self.shape), flat), strict=True)
         torch._foreach_copy_(plain, tiled)
 
-    def _pair_views(self, tiles: Tensor, flat: Mapping[str, Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield pairs of views of the same elements: in the tiles, and in the gradients."""
+    def _iter_matching_views(
+        self, tiles: Tensor, flat: Mapping[str, Tensor]
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield matching views of the tiled tensor and of the flattened gradients, for copying between the
+        two.
+        """
         _, height, width = self.shape
         for part, span in self.spans():
             matrix = flat[part.name].view(-1, part.width)[part.first : part.first + part.height]
@@ -101,37 +110,46 @@ class Chunk:
                 yield tiles[span].view_as(matrix), matrix
                 continue
             grid = tiles[span].view(-1, _ceil_div(part.width, width), height, width).transpose(1, 2)
-            for rows, columns in product(_split_axis(part.height, height), _split_axis(part.width, width)):
+            for rows, columns in product(
+                _split_axis_into_tiles(part.height, height), _split_axis_into_tiles(part.width, width)
+            ):
                 tiled = grid[rows.tiles, : rows.used, columns.tiles, : columns.used]
                 yield tiled, matrix[rows.source, columns.source].view_as(tiled)
 
 
 class _TileRun(NamedTuple):
-    """Equally filled tiles along one axis: their range, the length used in each, and the matrix's range."""
+    """A run of tiles along one axis of a matrix that all hold the same number of rows or columns: the tiles'
+    slice, that number, and the slice of the matrix that they cover.
+    """
 
     tiles: slice
     used: int
     source: slice
 
 
-def _split_axis(length: int, side: int) -> Iterator[_TileRun]:
-    """Yield the full tiles along one axis, then the partly filled one at its end."""
-    full, rest = divmod(length, side)
+def _split_axis_into_tiles(length: int, tile_length: int) -> Iterator[_TileRun]:
+    """Split a matrix axis of ``length`` into tiles of ``tile_length``; yield the run of full tiles, then the
+    partly filled last tile.
+    """
+    full, rest = divmod(length, tile_length)
     if full:
-        yield _TileRun(slice(full), side, slice(full * side))
+        yield _TileRun(slice(full), tile_length, slice(full * tile_length))
     if rest:
-        yield _TileRun(slice(full, None), rest, slice(full * side, None))
+        yield _TileRun(slice(full, None), rest, slice(full * tile_length, None))
 
 
-def choose_chunk_size(numbers: int, on_cpu: bool = False) -> int:
-    """Return the target number of elements per chunk, for a model with ``numbers`` of them."""
+def choose_chunk_size(numel: int, on_cpu: bool = False) -> int:
+    """Return how many gradient elements to quantize and send at a time, for a model with ``numel``
+    of them.
+    """
     return min(
-        max(_SMALLEST_CHUNK, numbers // _CHUNKS_PER_MODEL), _LARGEST_ON_CPU if on_cpu else _LARGEST_CHUNK
+        max(_SMALLEST_CHUNK, numel // _CHUNKS_PER_MODEL), _LARGEST_ON_CPU if on_cpu else _LARGEST_CHUNK
     )
 
 
 def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None) -> list[Chunk]:
-    """Return chunks of about ``size`` elements, with the tile shapes that send the fewest bytes.
+    """Group a model's gradients into chunks of about ``size`` elements that are sent together. Each is cut
+    into sub-matrices (tiles) of the shape that sends the fewest bytes.
 
     Args:
         shapes: the gradients. A tensor with more than two axes is a matrix with its last axis as columns,
@@ -142,15 +160,15 @@ def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None)
     """
     if bits and bits < 4:  # a chunk takes twice the operations there, and a third of the bytes
         size = max(size * 4 // 3, 2 * min(size, _SMALLEST_CHUNK))
-    kinds: dict[tuple[int, ...], list[Rows]] = defaultdict(list)
+    kinds: dict[tuple[int, ...], list[RowRange]] = defaultdict(list)
     for name, shape in shapes.items():
         sides, numel = [side for side in shape if side != 1], math.prod(shape)
         if bits and len(sides) > 1 and numel >= SMALLEST_MATRIX:
             width = sides[-1] if sides[-1] >= _WIDE else numel // sides[0]
             matrix = numel // width, width
-            kinds[tuple(min(side, _WIDE).bit_length() for side in matrix)].append(Rows(name, 0, *matrix))
+            kinds[tuple(min(side, _WIDE).bit_length() for side in matrix)].append(RowRange(name, 0, *matrix))
         elif numel:
-            kinds[()].append(Rows(name, 0, numel, 1))
+            kinds[()].append(RowRange(name, 0, numel, 1))
     return [
         _build_chunk(parts, workers, bits if kind else None)
         for kind, matrices in kinds.items()
@@ -159,21 +177,25 @@ def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None)
 
 
 def bits_per_number(shapes: Shapes, workers: int, bits: int, on_cpu: bool = False) -> float:
-    """Return the bits sent per gradient element, with factors, scales, padding and vectors."""
+    """Return the average bits that quantized All-Reduce sends per gradient element, including scales,
+    low-rank factors, padding and unquantized vectors.
+    """
     numel = sum(map(math.prod, shapes.values()))
     chunks = split_into_chunks(shapes, choose_chunk_size(numel, on_cpu), workers, bits)
     return sum(chunk.message_bits for chunk in chunks) / numel
 
 
-def _group_matrices(matrices: Sequence[Rows], size: int) -> Iterator[tuple[Rows, ...]]:
-    """Split large matrices and join small ones, so that each group is as near to ``size`` as it gets."""
-    group: list[Rows] = []
+def _group_matrices(matrices: Sequence[RowRange], size: int) -> Iterator[tuple[RowRange, ...]]:
+    """Yield groups of gradient row ranges with about ``size`` elements each, by splitting large matrices and
+    joining small ones.
+    """
+    group: list[RowRange] = []
     filled = 0
     for name, _, height, width in matrices:
         splits = max(1, round(height * width / size))
         step = _ceil_div(height, splits * _WIDE) * _WIDE
         for first in range(0, height, step):
-            part = Rows(name, first, min(step, height - first), width)
+            part = RowRange(name, first, min(step, height - first), width)
             if group and filled + part.height * width / 2 > size:
                 yield tuple(group)
                 group, filled = [], 0
@@ -183,38 +205,44 @@ def _group_matrices(matrices: Sequence[Rows], size: int) -> Iterator[tuple[Rows,
 
 
 @lru_cache(maxsize=1024)
-def _build_chunk(parts: tuple[Rows, ...], workers: int, bits: int | None) -> Chunk:
-    """Return the chunk of these parts, with the tile shape, bits and rank that suit them."""
-    numel = sum(part.height * part.width for part in parts)
+def _build_chunk(row_ranges: tuple[RowRange, ...], workers: int, bits: int | None) -> Chunk:
+    """Return the :class:`Chunk` that sends these gradient row ranges, choosing its tile shape and rank. It
+    uses 4 bits where fewer would save too little.
+    """
+    numel = sum(part.height * part.width for part in row_ranges)
     if bits is None:
-        return Chunk(parts, (_ceil_div(numel, workers) * workers, 1, 1), None)
-    plain = _choose_tile_shape(parts, workers, max(bits, 4), rank=0)
+        return Chunk(row_ranges, (_ceil_div(numel, workers) * workers, 1, 1), None)
+    plain = _choose_tile_shape(row_ranges, workers, max(bits, 4), rank=0)
     if bits >= 4:
         return plain
-    chunk = _choose_tile_shape(parts, workers, bits, _LOWEST_RANK)
+    chunk = _choose_tile_shape(row_ranges, workers, bits, _LOWEST_RANK)
     if chunk.message_bits > _WORTHWHILE * plain.message_bits:
         return plain
     ranked = (replace(chunk, rank=rank) for rank in range(_HIGHEST_RANK, _LOWEST_RANK, -1))
     return next((higher for higher in ranked if higher.message_bits <= (bits + _OVERHEAD) * numel), chunk)
 
 
-def _choose_tile_shape(parts: tuple[Rows, ...], workers: int, bits: int, rank: int) -> Chunk:
-    """Return the chunk with the tile shape that sends the fewest bytes."""
-    matrices = Counter((part.height, part.width) for part in parts)
+def _choose_tile_shape(row_ranges: tuple[RowRange, ...], workers: int, bits: int, rank: int) -> Chunk:
+    """Return a :class:`Chunk` of these gradient row ranges, cut into sub-matrices (tiles) of the shape that
+    sends the fewest bytes.
+    """
+    matrices = Counter((part.height, part.width) for part in row_ranges)
 
     def make_chunk(height: int, width: int) -> Chunk:
         tiles = sum(times * _ceil_div(m, height) * _ceil_div(n, width) for (m, n), times in matrices.items())
-        return Chunk(parts, (_ceil_div(tiles, workers) * workers, height, width), bits, rank)
+        return Chunk(row_ranges, (_ceil_div(tiles, workers) * workers, height, width), bits, rank)
 
     # Sides are multiples of a unit, so that a message is a whole number of bf16 values.
     unit, largest = (4, _LARGEST_FACTORIZED) if rank else (2, _LARGEST_TILE)
-    heights, widths = (_list_tile_sides(lengths, unit) for lengths in zip(*matrices, strict=True))
+    heights, widths = (_list_candidate_tile_lengths(lengths, unit) for lengths in zip(*matrices, strict=True))
     chunks = (make_chunk(h, w) for h, w in product(heights, widths) if h * w <= largest)
     return min(chunks, key=lambda candidate: candidate.message_bits)
 
 
-def _list_tile_sides(lengths: Sequence[int], unit: int) -> list[int]:
-    """Return the sides worth trying for a tile."""
+def _list_candidate_tile_lengths(lengths: Sequence[int], unit: int) -> list[int]:
+    """Return candidate tile heights or widths: multiples of ``unit`` that split the given matrix dimensions
+    with little padding.
+    """
     counts = [odd << power for odd in (1, 3) for power in range(12)]
     return sorted({unit * _ceil_div(length, unit * count) for length in {*lengths, 256} for count in counts})
 

@@ -30,7 +30,8 @@ HORIZONS = ("windows", "steps")
 
 
 class AccumAdam(Optimizer):
-    """Adam with windowed moments and L2 weight decay (arXiv 2410.11998).
+    """Adam with L2 weight decay whose moments are updated once per window of ``accum`` steps, from the
+    window's mean gradient (arXiv 2410.11998). Parameters still move in every step.
 
     Args:
         params: parameters, named parameters or param groups, as for any torch optimizer.
@@ -74,7 +75,7 @@ class AccumAdam(Optimizer):
         """Add a group of parameters; its settings are checked like those of the constructor."""
         super().add_param_group(param_group)
         try:
-            _check_group(self.param_groups[-1], type(self).__name__)
+            _check_param_group(self.param_groups[-1], type(self).__name__)
         except Exception:
             self.param_groups.pop()  # a refused group leaves nothing behind
             raise
@@ -150,7 +151,9 @@ class AccumAdamW(AccumAdam):
 
 
 class _ParameterState(NamedTuple):
-    """A parameter with its gradient, moments and window mean, all of one shape, and its step counter."""
+    """The tensors that one parameter's update needs: the parameter, its gradient, Adam's two moments, the
+    accumulated mean gradient and the step counter.
+    """
 
     parameter: Tensor
     gradient: Tensor
@@ -177,7 +180,7 @@ class _StepCoefficients(NamedTuple):
 
     @classmethod
     def for_step(cls, step: int, group: dict[str, Any], decoupled: bool) -> _StepCoefficients:
-        """Compute the coefficients of step number ``step``, counted from 1."""
+        """Compute a param group's scalar AccumAdam coefficients for the 1-based ``step``."""
         accum, decay, rate = group["accum"], group["weight_decay"], float(group["lr"])
         power = accum if group["horizon"] == "steps" else 1
         beta1, beta2 = (float(beta) ** power for beta in group["betas"])
@@ -201,7 +204,9 @@ class _StepCoefficients(NamedTuple):
 def _group_for_update(
     tensors: list[_ParameterState], foreach: bool
 ) -> Iterator[tuple[int, list[_ParameterState]]]:
-    """Advance the step counters, and group the tensors by device, dtypes and step for one call each."""
+    """Increment each parameter's step counter, and yield ``(step, parameters)`` batches for one update call
+    each: by device, dtype and step if ``foreach``, else singly.
+    """
     together: dict[Any, list[_ParameterState]] = {}
     for number, tensor in enumerate(tensors):
         tensor.step.add_(1)
@@ -212,25 +217,25 @@ def _group_for_update(
 
 
 def _single_tensor_step(
-    rule: _StepCoefficients, x: Tensor, g: Tensor, m: Tensor, v: Tensor, a: Tensor, _: Tensor
+    coeffs: _StepCoefficients, x: Tensor, g: Tensor, m: Tensor, v: Tensor, a: Tensor, _: Tensor
 ) -> None:
     """Update one parameter, with the same operations in the same order as ``_multi_tensor_step``."""
-    if rule.l2:
-        g = g.add(x, alpha=rule.l2)
-    if rule.shrink != 1:
-        x.mul_(rule.shrink)
-    root = v.mul(rule.per_square).addcmul_(g, g, value=rule.per_gradient_square).sqrt_().add_(rule.eps)
+    if coeffs.l2:
+        g = g.add(x, alpha=coeffs.l2)
+    if coeffs.shrink != 1:
+        x.mul_(coeffs.shrink)
+    root = v.mul(coeffs.per_square).addcmul_(g, g, value=coeffs.per_gradient_square).sqrt_().add_(coeffs.eps)
     # m~ is added in its two parts, so that it needs no memory of its own.
-    x.addcdiv_(m, root, value=rule.per_mean).addcdiv_(g, root, value=rule.per_gradient)
-    a.add_(g, alpha=rule.share)
-    if rule.commits:
-        m.mul_(rule.beta1).add_(a, alpha=1 - rule.beta1)
-        v.mul_(rule.beta2).addcmul_(a, a, value=1 - rule.beta2)
+    x.addcdiv_(m, root, value=coeffs.per_mean).addcdiv_(g, root, value=coeffs.per_gradient)
+    a.add_(g, alpha=coeffs.share)
+    if coeffs.commits:
+        m.mul_(coeffs.beta1).add_(a, alpha=1 - coeffs.beta1)
+        v.mul_(coeffs.beta2).addcmul_(a, a, value=1 - coeffs.beta2)
         a.zero_()
 
 
 def _multi_tensor_step(
-    rule: _StepCoefficients,
+    coeffs: _StepCoefficients,
     x: list[Tensor],
     g: list[Tensor],
     m: list[Tensor],
@@ -239,26 +244,26 @@ def _multi_tensor_step(
     _: list[Tensor],
 ) -> None:
     """Update parameters of one device, dtype and step number, with one kernel per operation."""
-    if rule.l2:
-        g = list(torch._foreach_add(g, x, alpha=rule.l2))
-    if rule.shrink != 1:
-        torch._foreach_mul_(x, rule.shrink)
-    root = torch._foreach_mul(v, rule.per_square)
-    torch._foreach_addcmul_(root, g, g, value=rule.per_gradient_square)
+    if coeffs.l2:
+        g = list(torch._foreach_add(g, x, alpha=coeffs.l2))
+    if coeffs.shrink != 1:
+        torch._foreach_mul_(x, coeffs.shrink)
+    root = torch._foreach_mul(v, coeffs.per_square)
+    torch._foreach_addcmul_(root, g, g, value=coeffs.per_gradient_square)
     torch._foreach_sqrt_(root)
-    torch._foreach_add_(root, rule.eps)
-    torch._foreach_addcdiv_(x, m, root, value=rule.per_mean)
-    torch._foreach_addcdiv_(x, g, root, value=rule.per_gradient)
-    torch._foreach_add_(a, g, alpha=rule.share)
-    if rule.commits:
-        torch._foreach_mul_(m, rule.beta1)
-        torch._foreach_add_(m, a, alpha=1 - rule.beta1)
-        torch._foreach_mul_(v, rule.beta2)
-        torch._foreach_addcmul_(v, a, a, value=1 - rule.beta2)
+    torch._foreach_add_(root, coeffs.eps)
+    torch._foreach_addcdiv_(x, m, root, value=coeffs.per_mean)
+    torch._foreach_addcdiv_(x, g, root, value=coeffs.per_gradient)
+    torch._foreach_add_(a, g, alpha=coeffs.share)
+    if coeffs.commits:
+        torch._foreach_mul_(m, coeffs.beta1)
+        torch._foreach_add_(m, a, alpha=1 - coeffs.beta1)
+        torch._foreach_mul_(v, coeffs.beta2)
+        torch._foreach_addcmul_(v, a, a, value=1 - coeffs.beta2)
         torch._foreach_zero_(a)
 
 
-def _check_group(group: dict[str, Any], optimizer: str) -> None:
+def _check_param_group(group: dict[str, Any], optimizer: str) -> None:
     for name, value in (("lr", group["lr"]), ("eps", group["eps"]), ("weight_decay", group["weight_decay"])):
         if not 0 <= float(value) < float("inf"):
             raise out_of_range(name, value, "a finite number that is not negative", "give 0 or more")

@@ -40,11 +40,13 @@ class Algorithm:
 
     @property
     def takes_any_topology(self) -> bool:
-        """Whether it runs on whatever topology is asked for."""
+        """Whether the user chooses the topology; False if the algorithm fixes its own."""
         return "{topology}" in self.topology
 
     def every(self, period: int | None) -> Algorithm:
-        """Return a copy with another number of steps between rounds; None keeps the current one."""
+        """Return a copy of the algorithm that averages every ``period`` steps; None keeps the current
+        period.
+        """
         if period is None:
             return self
         if period < 1:
@@ -60,13 +62,16 @@ class Algorithm:
         return replace(self, period=period)
 
     def using(self, order: str | None = None, averaging: str | None = None) -> Algorithm:
-        """Return a copy with another order or averaging method; None keeps the current one.
+        """Return a copy of the algorithm with another ``order`` (of averaging and optimizer step) or
+        ``averaging`` method; None keeps the current one.
 
         If the method defines the algorithm, only its arguments can change: ``choco(int8)``. For
         DiLoCo a codec alone is short for that: ``int4`` means ``diloco(int4)``.
         """
         order = self.order if order is None else order
-        averaging = self.averaging if averaging is None else _insert_codec(self.averaging, averaging)
+        averaging = (
+            self.averaging if averaging is None else _expand_codec_shorthand(self.averaging, averaging)
+        )
         for part, own, given in (("order", self.order, order), ("averaging", self.averaging, averaging)):
             if self.alone and given != own and (part == "order" or own == "plain"):
                 raise _fixed_setting_error(str(self), part, own, given)
@@ -79,7 +84,7 @@ class Algorithm:
                 f"longer {self}",
                 f"leave averaging out, or name {'one of ' + ', '.join(codecs) if codecs else other}",
             )
-        return replace(self, order=order, averaging=_fill_defaults(self.averaging, averaging))
+        return replace(self, order=order, averaging=_fill_default_arguments(self.averaging, averaging))
 
     def rounds(self, topology: str) -> str:
         """Return the topology expression to pass to ``decentralize``, given the user's topology."""
@@ -100,33 +105,37 @@ def _strip_arguments(method: str) -> str:
     return method.partition(";")[0].partition("(")[0].strip()
 
 
-def _insert_codec(own: str, given: str) -> str:
-    """Return the method ``own`` with ``given`` as its codec, if it takes that codec; else ``given``."""
-    codecs = OPTIONAL_CODECS.get(_strip_arguments(own), ())
+def _expand_codec_shorthand(default: str, given: str) -> str:
+    """Expand a bare codec name into the algorithm's averaging method: ``given="int4"`` with
+    ``default="diloco"`` gives ``"diloco(int4)"``. Return ``given`` unchanged if it is not a codec of that
+    method.
+    """
+    codecs = OPTIONAL_CODECS.get(_strip_arguments(default), ())
     codec, semicolon, rules = given.partition(";")
     if codec.strip() not in codecs:
         return given
-    numbers = [part for part in split(own.partition("(")[2].partition(")")[0]) if part not in codecs]
-    return f"{_strip_arguments(own)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
+    numbers = [part for part in split(default.partition("(")[2].partition(")")[0]) if part not in codecs]
+    return f"{_strip_arguments(default)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
 
 
-def _fill_defaults(own: str, given: str) -> str:
-    """Return ``given`` with the arguments of ``own`` that it leaves out; algorithms may share a method."""
+def _fill_default_arguments(default: str, given: str) -> str:
+    """Complete the averaging expression ``given`` with the trailing arguments that it omits, taken from the
+    algorithm's ``default`` expression. Algorithms that share a method may differ in those.
+    """
     method, semicolon, rules = given.partition(";")
-    defaults, arguments = (split(text.partition("(")[2].rpartition(")")[0]) for text in (own, method))
+    defaults, arguments = (split(text.partition("(")[2].rpartition(")")[0]) for text in (default, method))
     if len(arguments) >= len(defaults) or method.count("(") != method.count(")"):
         return given
-    return (
-        f"{_strip_arguments(own)}({', '.join([*arguments, *defaults[len(arguments) :]])}){semicolon}{rules}"
-    )
+    completed = ", ".join([*arguments, *defaults[len(arguments) :]])
+    return f"{_strip_arguments(default)}({completed}){semicolon}{rules}"
 
 
-def _fixed_setting_error(algorithm: str, part: str, own: object, given: object) -> SettingsError:
+def _fixed_setting_error(algorithm: str, setting: str, fixed: object, given: object) -> SettingsError:
     """Return the error for changing the order, averaging or period of an asynchronous algorithm."""
     return SettingsError(
-        f"{part}={given!r} was given with algorithm={algorithm!r}",
-        f"expected {own!r}: its workers meet in pairs or send messages by a fixed rule",
-        f"leave {part} out, or name an algorithm with a step that all workers take, such as 'dpsgd'",
+        f"{setting}={given!r} was given with algorithm={algorithm!r}",
+        f"expected {fixed!r}: its workers meet in pairs or send messages by a fixed rule",
+        f"leave {setting} out, or name an algorithm with a step that all workers take, such as 'dpsgd'",
     )
 
 

@@ -50,7 +50,7 @@ class MuonAdamW(Optimizer):
                 param_group.setdefault(name, value)
         if rule == "muon":
             param_group["params"] = list(param_group["params"])
-            check_matrices(param_group["params"])
+            check_all_are_matrices(param_group["params"])
         super().add_param_group(param_group)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -72,7 +72,7 @@ class MuonAdamW(Optimizer):
         return loss
 
 
-def check_matrices(parameters: Iterable[Tensor]) -> None:
+def check_all_are_matrices(parameters: Iterable[Tensor]) -> None:
     """Raise ParameterError at the first parameter that is not a matrix."""
     for parameter in parameters:
         if parameter.ndim != 2:
@@ -84,7 +84,9 @@ def check_matrices(parameters: Iterable[Tensor]) -> None:
             )
 
 
-def from_model(model: nn.Module, lr: float = 1e-3, weight_decay: float = 0.1, **settings: Any) -> Optimizer:
+def build_from_model(
+    model: nn.Module, lr: float = 1e-3, weight_decay: float = 0.1, **settings: Any
+) -> Optimizer:
     """Build Muon for a model's hidden matrices and AdamW for the rest, at one rate (arXiv 2502.16982)."""
     outside = find_embeddings_and_head(model)
     groups = []
@@ -107,15 +109,15 @@ def from_model(model: nn.Module, lr: float = 1e-3, weight_decay: float = 0.1, **
     return MuonAdamW(groups, lr, weight_decay, muon=settings)
 
 
-def muon(params: ParamsT, **settings: Any) -> Optimizer:
+def build_muon(params: ParamsT, **settings: Any) -> Optimizer:
     """Build torch's Muon, after checking that all parameters are matrices."""
     entries: list[Any] = list(params)
     for entry in entries:
         if isinstance(entry, dict):
-            check_matrices(list(entry["params"]))
+            check_all_are_matrices(list(entry["params"]))
         else:
-            check_matrices([entry[1] if isinstance(entry, tuple) else entry])  # (name, parameter)
+            check_all_are_matrices([entry[1] if isinstance(entry, tuple) else entry])  # (name, parameter)
     return torch.optim.Muon(entries, **settings)
 
 
-muon.__signature__ = inspect.signature(torch.optim.Muon)  # type: ignore[attr-defined]
+build_muon.__signature__ = inspect.signature(torch.optim.Muon)  # type: ignore[attr-defined]

@@ -22,29 +22,35 @@ WINDOW = ("accum", "horizon")
 
 
 @dataclass(frozen=True)
-class Row(AnyRow):
-    """One optimizer; :attr:`make` is its class, called with parameters or groups and with settings."""
+class OptimizerEntry(AnyRow):
+    """One entry of the optimizer registry: the optimizer's class, its aliases, and optionally a function that
+    builds it from a whole model.
+    """
 
     # Other names; `d…` is the literature's name for the decentralized form.
     aliases: tuple[str, ...] = ()
-    model_home: str = ""  # the dotted path of `from_model`
+    model_home: str = ""  # the dotted path of the function that builds it from a model
 
     @property
     def from_model(self) -> Callable[..., Optimizer] | None:
-        """The function that builds it from a whole model; None if weight-decay groups are enough."""
+        """The function that builds this optimizer from a whole model, as Muon needs; None if the usual
+        weight-decay param groups are enough.
+        """
         return import_object(self.model_home) if self.model_home else None
 
 
 OPTIMIZERS = Table(
     "optimizer",
     {
-        "accumadam": Row(".optimizers.accum_adam.AccumAdam"),
-        "accumadamw": Row(".optimizers.accum_adam.AccumAdamW"),
-        "adam": Row("torch.optim.Adam", aliases=("dadam",)),
-        "adamw": Row("torch.optim.AdamW", aliases=("dadamw",)),
-        "sgd": Row("torch.optim.SGD", aliases=("dsgd",)),
-        "muon": Row(
-            ".optimizers.muon_adamw.muon", aliases=("dmuon",), model_home=".optimizers.muon_adamw.from_model"
+        "accumadam": OptimizerEntry(".optimizers.accum_adam.AccumAdam"),
+        "accumadamw": OptimizerEntry(".optimizers.accum_adam.AccumAdamW"),
+        "adam": OptimizerEntry("torch.optim.Adam", aliases=("dadam",)),
+        "adamw": OptimizerEntry("torch.optim.AdamW", aliases=("dadamw",)),
+        "sgd": OptimizerEntry("torch.optim.SGD", aliases=("dsgd",)),
+        "muon": OptimizerEntry(
+            ".optimizers.muon_adamw.build_muon",
+            aliases=("dmuon",),
+            model_home=".optimizers.muon_adamw.build_from_model",
         ),
     },
 )
@@ -60,14 +66,14 @@ def list_settings(name: str) -> frozenset[str]:
     return frozenset(inspect.signature(get_row(name).make).parameters) - {"params"}
 
 
-def get_row(name: str) -> Row:
-    """Return the row of an optimizer, given its name or an alias."""
-    return OPTIMIZERS[_resolve_name(name)]
+def get_row(name: str) -> OptimizerEntry:
+    """Return the registry entry of an optimizer, given its name or an alias."""
+    return OPTIMIZERS[_resolve_optimizer_name(name)]
 
 
 def check_settings(name: str, given: dict[str, Any]) -> None:
     """Raise a SettingsError unless the optimizer takes all the given settings."""
-    key = _resolve_name(name)
+    key = _resolve_optimizer_name(name)
     known = list_settings(key)
     for setting, value in given.items():
         if setting in WINDOW and setting not in known:
@@ -105,7 +111,7 @@ def build(
     """
     from torch import nn
 
-    key = _resolve_name(name)
+    key = _resolve_optimizer_name(name)
     row = OPTIMIZERS[key]
     given = {setting: value for setting, value in settings.items() if value is not None}
     check_settings(key, given)
@@ -188,7 +194,7 @@ def scale_embeddings(optimizer: Optimizer, model: nn.Module, scale: float) -> No
             optimizer.add_param_group({**group, "params": inside, "lr": group["lr"] * scale})
 
 
-def _resolve_name(name: str) -> str:
+def _resolve_optimizer_name(name: str) -> str:
     typed = str(name).lower()
     for key, row in OPTIMIZERS.items():
         if typed in (key, *row.aliases):

@@ -27,8 +27,10 @@ if TYPE_CHECKING:
 _LAZY = {"custom": "custom", "from_graph": "custom", "spectrum": "spectrum", "Spectrum": "spectrum"}
 
 
-class _Package(ModuleType):
-    """Keeps ``topology.custom`` and ``topology.spectrum`` functions when their modules are imported."""
+class _TopologyModule(ModuleType):
+    """The module type of this package. It stops the import of the submodules ``custom`` and ``spectrum`` from
+    shadowing the functions of the same names.
+    """
 
     def __setattr__(self, name: str, value: object) -> None:
         # Python binds each imported submodule on its package, which would hide the function of that name.
@@ -36,13 +38,13 @@ class _Package(ModuleType):
             super().__setattr__(name, value)
 
 
-sys.modules[__name__].__class__ = _Package
+sys.modules[__name__].__class__ = _TopologyModule
 __getattr__ = make_lazy_getattr(__name__, _LAZY)
 
 
 @dataclass(frozen=True)
 class Entry(Row):
-    """One row of the table; ``make(workers, hosts, *arguments)`` returns the topology."""
+    """One entry of the topology registry; ``make(workers, hosts, *arguments)`` builds the topology."""
 
     # Whether a period ends in the exact mean for any number of workers, with one worker per host.
     exact: bool = False
@@ -115,7 +117,7 @@ TABLE = Table(
         "torus": Entry(
             ".topology.static.torus",
             "four neighbours on a grid, each with weight 1/5; a x b workers",
-            serves=lambda workers: import_object(".topology.static.fills_torus")(workers),
+            serves=lambda workers: import_object(".topology.static.can_form_torus")(workers),
         ),
         "u_equistatic": Entry(
             ".topology.equitopo.u_equistatic",

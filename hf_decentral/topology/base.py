@@ -29,7 +29,7 @@ def group_by_host(workers: int, hosts: Hosts) -> list[Group]:
     return [tuple(group) for group in members.values()]
 
 
-def build_circulant(weights: Mapping[int, float], workers: int) -> Round:
+def build_circulant_round(weights: Mapping[int, float], workers: int) -> Round:
     """Return the round in which every worker ``i`` receives from ``i + shift`` with that shift's weight.
 
     Args:
@@ -61,7 +61,7 @@ class Topology:
     push: bool = False  # the weights are for push-sum: columns sum to one, rows need not
 
     def __call__(self, step: int) -> Round:
-        """Return the round of a step."""
+        """Return the gossip round (who averages with whom) of an optimizer step."""
         return self.at(step)
 
     @staticmethod
@@ -76,7 +76,9 @@ class Topology:
         return Topology(name, period[0].workers, len(period), at, hosts=where, push=push)
 
     def repeated(self) -> tuple[Round, ...] | None:
-        """Return the distinct rounds that recur, or None if new rounds keep being drawn."""
+        """Return the distinct rounds that this topology cycles through, or None if it keeps drawing new
+        random ones.
+        """
         if self.period is not None:
             return tuple(dict.fromkeys(self.rounds()))
         distinct: dict[Round, None] = {}
@@ -88,7 +90,9 @@ class Topology:
         return tuple(distinct) or None
 
     def active(self) -> list[Round]:
-        """Return the rounds that are not idle; of a redrawn topology, those among the first 64."""
+        """Return the rounds in which some workers communicate. For a random topology without a period, look
+        at the first 64 steps.
+        """
         return [round for round in self.repeated() or self.rounds() if not round.idle]
 
     def rounds(self, count: int | None = None) -> tuple[Round, ...]:
@@ -102,15 +106,15 @@ def compose_rounds(matrices: Iterable[Tensor]) -> Tensor:
 
 
 def unsupported_workers_error(
-    name: str, workers: int, needs: str, serves: Callable[[int], bool]
+    name: str, workers: int, requirement: str, is_supported: Callable[[int], bool]
 ) -> TopologyError:
     """Return the error for an unsupported number of workers, which names the nearest supported ones."""
-    below = next((n for n in range(workers - 1, 1, -1) if serves(n)), None)
-    above = next(n for n in count(workers + 1) if serves(n))
+    below = next((n for n in range(workers - 1, 1, -1) if is_supported(n)), None)
+    above = next(n for n in count(workers + 1) if is_supported(n))
     nearest = str(above) if below is None else f"{below} and {above}"
     return TopologyError(
         f"topology {name!r} was asked for with {workers} workers",
-        f"it needs {needs}; nearest: {nearest}",
+        f"it needs {requirement}; nearest: {nearest}",
         "run that many, or take base_graph, random_matching or another that supports any number",
     )
 

@@ -14,18 +14,21 @@ WeightedEdge = tuple[int, int, float]
 """Two nodes, and the weight that each gives to the other's values."""
 
 
-class _Step(NamedTuple):
-    """One round: each group takes its mean, and pairs of the other nodes mix along weighted edges."""
+class _RoundPlan(NamedTuple):
+    """The plan of one round of a Base-(k+1) graph: groups of nodes that average, and weighted edges between
+    other nodes.
+    """
 
     groups: tuple[Group, ...] = ()
     edges: tuple[WeightedEdge, ...] = ()
 
 
-_IDLE = _Step()
+_IDLE = _RoundPlan()
 
 
 def base_graph(workers: int, hosts: Hosts = None, k: int = 1) -> Topology:
-    """Return the Base-(k+1) graph (Takezawa et al. 2023, arXiv 2305.11420).
+    """Return the Base-(k+1) graph topology (Takezawa et al. 2023, arXiv 2305.11420), which reaches the exact
+    mean of any number of workers in a few rounds.
 
     A period ends in the exact mean, and has at most ``2 log(workers) / log(k + 1) + 2`` rounds. ``hosts`` is
     ignored.
@@ -35,32 +38,36 @@ def base_graph(workers: int, hosts: Hosts = None, k: int = 1) -> Topology:
     """
     if k < 1:
         raise out_of_range("k", k, "1 or more", "base_graph, which is base_graph(1), has one peer per round")
-    rounds = [_to_round(step, workers) for step in _plan_steps(range(workers), k)]
+    rounds = [_build_round(step, workers) for step in _plan_base_graph_rounds(range(workers), k)]
     return Topology.cycle("base_graph", rounds or [Round.identity(workers)])
 
 
 def list_base2_edges(nodes: Sequence[int]) -> list[list[WeightedEdge]]:
-    """Return the disjoint edges of each round of the Base-2 graph, whose period averages ``nodes``."""
-    return [[*((i, j, 0.5) for i, j in step.groups), *step.edges] for step in _plan_steps(nodes, 1)]
+    """Return, round by round, the weighted pairs ``(i, j, weight)`` of the Base-2 graph: a schedule with one
+    peer per round that ends in the exact mean of ``nodes``.
+    """
+    return [
+        [*((i, j, 0.5) for i, j in step.groups), *step.edges] for step in _plan_base_graph_rounds(nodes, 1)
+    ]
 
 
-def _plan_steps(nodes: Sequence[int], k: int) -> list[_Step]:
+def _plan_base_graph_rounds(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
     """Return the rounds of the Base-(k+1) graph on ``nodes``, by the shorter of two constructions.
 
     Write the node count as ``p q``, where ``p`` has all its prime factors up to ``k + 1``. Either all nodes
     are averaged at once, or ``p`` blocks of ``q`` nodes are averaged first inside and then across the blocks.
     """
-    direct = _plan_by_digits(nodes, k)
+    direct = _plan_simple_base_graph(nodes, k)
     rest = _remove_small_factors(len(nodes), k)
     blocks = len(nodes) // rest
     if blocks == 1 or rest == 1:
         return direct
-    inside = [_plan_by_digits(nodes[b * rest : (b + 1) * rest], k) for b in range(blocks)]
-    across = [_plan_hypercube(nodes[i::rest], k) for i in range(rest)]
-    return min(direct, _merge_steps(inside) + _merge_steps(across), key=len)
+    inside = [_plan_simple_base_graph(nodes[b * rest : (b + 1) * rest], k) for b in range(blocks)]
+    across = [_plan_hypercube_rounds(nodes[i::rest], k) for i in range(rest)]
+    return min(direct, _merge_parallel_rounds(inside) + _merge_parallel_rounds(across), key=len)
 
 
-def _plan_by_digits(nodes: Sequence[int], k: int) -> list[_Step]:
+def _plan_simple_base_graph(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
     """Return rounds that average any number of nodes (the paper's simple Base-(k+1) graph).
 
     The nodes are split into sets of ``a (k + 1)^p``, one for each digit ``a`` of their count in base ``k +
@@ -69,7 +76,7 @@ def _plan_by_digits(nodes: Sequence[int], k: int) -> list[_Step]:
     parts then average internally while the later sets continue.
     """
     if _remove_small_factors(len(nodes), k) == 1:
-        return _plan_hypercube(nodes, k)
+        return _plan_hypercube_rounds(nodes, k)
     sets: list[list[Sequence[int]]] = []  # each the list of its parts
     begin, size = 0, 1
     while size * (k + 1) <= len(nodes):
@@ -80,8 +87,8 @@ def _plan_by_digits(nodes: Sequence[int], k: int) -> list[_Step]:
         sets += [parts] if parts else []
         begin += digit * size
         size //= k + 1
-    own = [_plan_hypercube([node for part in parts for node in part], k) for parts in sets]
-    tails: list[list[_Step]] = []
+    own = [_plan_hypercube_rounds([node for part in parts for node in part], k) for parts in sets]
+    tails: list[list[_RoundPlan]] = []
     later = len(nodes)
     for number, parts in enumerate(sets[:-1]):
         every = later  # this set and all later ones
@@ -89,13 +96,15 @@ def _plan_by_digits(nodes: Sequence[int], k: int) -> list[_Step]:
         others = nodes[len(nodes) - later :]
         weight = (every - later) / (every * len(parts))
         edges = tuple((i, j, weight) for part in parts for i, j in zip(others, part, strict=False))
-        spread = _merge_steps([_plan_hypercube(part, k) for part in parts])
-        tails.append([_IDLE] * number + [_Step(edges=edges), *spread])
-    return _merge_steps(own) + _merge_steps(tails)
+        spread = _merge_parallel_rounds([_plan_hypercube_rounds(part, k) for part in parts])
+        tails.append([_IDLE] * number + [_RoundPlan(edges=edges), *spread])
+    return _merge_parallel_rounds(own) + _merge_parallel_rounds(tails)
 
 
-def _plan_hypercube(nodes: Sequence[int], k: int) -> list[_Step]:
-    """Return one round of group means for each factor (at most ``k + 1``) of the node count."""
+def _plan_hypercube_rounds(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
+    """Return rounds that average ``nodes`` exactly, as on a hypercube: the node count is split into factors
+    of at most ``k + 1``, and each round averages groups of one factor's size.
+    """
     factors, left = [], len(nodes)
     for factor in range(min(k + 1, left), 1, -1):
         while left % factor == 0:
@@ -105,7 +114,7 @@ def _plan_hypercube(nodes: Sequence[int], k: int) -> list[_Step]:
     for factor in sorted(factors):
         first = [i for i in range(len(nodes)) if i // stride % factor == 0]
         groups = tuple(tuple(nodes[i + d * stride] for d in range(factor)) for i in first)
-        steps.append(_Step(groups))
+        steps.append(_RoundPlan(groups))
         stride *= factor
     return steps
 
@@ -118,18 +127,18 @@ def _remove_small_factors(number: int, k: int) -> int:
     return number
 
 
-def _merge_steps(parts: Sequence[list[_Step]]) -> list[_Step]:
+def _merge_parallel_rounds(schedules: Sequence[list[_RoundPlan]]) -> list[_RoundPlan]:
     """Merge the rounds of disjoint node sets, so that they run in parallel."""
     return [
-        _Step(
+        _RoundPlan(
             tuple(group for step in same for group in step.groups),
             tuple(edge for step in same for edge in step.edges),
         )
-        for same in zip_longest(*parts, fillvalue=_IDLE)
+        for same in zip_longest(*schedules, fillvalue=_IDLE)
     ]
 
 
-def _to_round(step: _Step, workers: int) -> Round:
+def _build_round(step: _RoundPlan, workers: int) -> Round:
     rows: list[Row] = list(Round.average(step.groups, workers).rows)
     peers: dict[int, dict[int, float]] = {}
     for i, j, weight in step.edges:

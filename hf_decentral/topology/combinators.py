@@ -15,14 +15,15 @@ _MAX_PERIOD = 1_000_000  # steps in a period; checks iterate over all of them
 
 
 def every(steps: int, topology: Topology) -> Topology:
-    """Return a topology that takes one round of ``topology`` in the last of every ``steps`` steps.
+    """Return a topology that communicates only on every ``steps``-th step, with the next round of
+    ``topology``. The steps before it are local.
 
     Raises:
         SettingsError: ``steps`` is below 1 or too large, or ``topology`` came from :func:`above`.
     """
     if steps < 1:
         raise out_of_range("steps", steps, "1 or more", "1 is a round in every step")
-    _check_no_threshold(topology, "every")
+    _check_no_distance_threshold(topology, "every")
     if steps * (topology.period or 1) > _MAX_PERIOD:
         most = _MAX_PERIOD // (topology.period or 1)
         raise out_of_range("steps", steps, f"at most {most:,}", "give fewer steps between rounds")
@@ -43,7 +44,9 @@ def every(steps: int, topology: Topology) -> Topology:
 
 
 def subsample_rounds(steps: int, topology: Topology) -> Topology:
-    """Return ``every(steps, topology)``, but keep the step at which a second phase begins."""
+    """Return a topology that communicates only on every ``steps``-th step, like :func:`every`, but without
+    postponing the switch of a ``then(first, n, second)`` schedule.
+    """
     if topology.change:
         first, second = (subsample_rounds(steps, phase) for phase in topology.phases)
         return then(first, topology.change, second)
@@ -51,7 +54,8 @@ def subsample_rounds(steps: int, topology: Topology) -> Topology:
 
 
 def above(distance: float, topology: Topology) -> Topology:
-    """Return a topology that skips rounds while the consensus distance is below ``distance``.
+    """Return a topology that communicates only while the consensus distance (how far the workers' parameters
+    are from their mean) is at least ``distance``.
 
     This is consensus control (arXiv 2102.04828). The rounds of ``topology`` keep their order. All workers
     decide alike, from an estimate that is one step old: see :mod:`hf_decentral.engine.schedule`. It must be
@@ -62,21 +66,22 @@ def above(distance: float, topology: Topology) -> Topology:
     """
     if not 0 <= distance < inf:
         raise out_of_range("distance", distance, "0 or more", "0 is a round in every step")
-    _check_no_threshold(topology, "above")
+    _check_no_distance_threshold(topology, "above")
     return replace(topology, name=f"above({float(distance)!r}, {topology.name})", least=float(distance))
 
 
-def _check_no_threshold(topology: Topology, outside: str) -> None:
+def _check_no_distance_threshold(topology: Topology, combinator: str) -> None:
     if topology.least:
         raise SettingsError(
-            f"{outside}() was put around {topology.name}",
+            f"{combinator}() was put around {topology.name}",
             "above() must be the outermost combinator",
-            f"write 'above(distance, {outside}(...))'",
+            f"write 'above(distance, {combinator}(...))'",
         )
 
 
 def rounds(count: int, topology: Topology) -> Topology:
-    """Return a topology whose every step applies the product of ``count`` rounds of ``topology``.
+    """Return a topology that merges every ``count`` consecutive rounds of ``topology`` into one, by
+    multiplying their mixing matrices.
 
     That takes one exchange, not ``count``: a worker receives directly from all workers whose values would
     have reached it, and sends to as many, up to ``2^count - 1`` if rounds have one peer each. A product that
@@ -85,7 +90,7 @@ def rounds(count: int, topology: Topology) -> Topology:
     """
     if count < 1:
         raise out_of_range("rounds", count, "1 or more", "every(8, ring) is a round in every eighth step")
-    _check_no_threshold(topology, "rounds")
+    _check_no_distance_threshold(topology, "rounds")
     period = None if topology.period is None else topology.period // gcd(topology.period, count)
 
     @lru_cache(maxsize=period or 8)
@@ -105,13 +110,14 @@ def rounds(count: int, topology: Topology) -> Topology:
 
 
 def lazy(topology: Topology) -> Topology:
-    """Return ``topology`` with the weights ``(I + M) / 2``: every worker keeps half of its parameters.
+    """Return ``topology`` with each mixing matrix ``M`` replaced by ``(I + M) / 2``, so that workers move
+    only half as far towards their neighbours.
 
     Differences shrink more slowly, but no longer change sign, since the eigenvalues move towards 1. So
     methods that diverge with negative eigenvalues (``d2``) work, and adapt-while-combine is stable with
     larger steps. The neighbours stay the same, but a group's mean becomes pairwise messages.
     """
-    _check_no_threshold(topology, "lazy")
+    _check_no_distance_threshold(topology, "lazy")
     halved = lru_cache(maxsize=topology.period or 8)(lambda step: _make_lazy_round(topology(step)))
     return replace(
         topology,
@@ -139,7 +145,7 @@ def then(first: Topology, steps: int, second: Topology) -> Topology:
     if steps < 0:
         raise out_of_range("steps", steps, "0 or more", "0 leaves the first topology out")
     for topology in (first, second):
-        _check_no_threshold(topology, "then")
+        _check_no_distance_threshold(topology, "then")
     if first.workers != second.workers:
         advice = "build both topologies for the same workers"
         raise out_of_range("second.workers", second.workers, f"{first.workers} as in the first", advice)
@@ -156,7 +162,8 @@ def then(first: Topology, steps: int, second: Topology) -> Topology:
 
 
 def without(dead: Iterable[int], topology: Topology) -> Topology:
-    """Return ``topology`` without the ``dead`` workers; the others keep their mean, even if directed.
+    """Return ``topology`` with the ``dead`` workers removed. Its rounds still preserve the mean of the
+    others, even on a directed graph.
 
     Raises:
         SettingsError: ``dead`` names a worker that does not exist.
@@ -174,7 +181,7 @@ def without(dead: Iterable[int], topology: Topology) -> Topology:
         workers,
         topology.period,
         lambda step: (
-            _drop_from_push_sum(topology(step), gone) if topology.push else topology(step).without(gone)
+            _remove_push_sum_workers(topology(step), gone) if topology.push else topology(step).without(gone)
         ),
         phases=tuple(without(gone, phase) for phase in topology.phases),
         change=topology.change,
@@ -184,10 +191,12 @@ def without(dead: Iterable[int], topology: Topology) -> Topology:
     )
 
 
-def _drop_from_push_sum(round: Round, gone: frozenset[int]) -> Round:
-    """Return a push-sum round in which each worker keeps the share that it sent to ``gone`` workers."""
-    rows = [{j: w for j, w in row if j not in gone} for row in round.rows]
-    for i in gone:
+def _remove_push_sum_workers(round: Round, dead: frozenset[int]) -> Round:
+    """Remove the ``dead`` workers from a push-sum round; each sender keeps the weight that it would have sent
+    to them.
+    """
+    rows = [{j: w for j, w in row if j not in dead} for row in round.rows]
+    for i in dead:
         for j, weight in rows[i].items():
             rows[j][j] = rows[j].get(j, 0.0) + weight
         rows[i] = {i: 1.0}

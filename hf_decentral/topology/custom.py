@@ -152,11 +152,11 @@ def custom(matrix: Any, name: str | None = None, push: bool = False) -> Topology
         TopologyError: a matrix is not square, a weight is negative or not finite, a row or column does not
             sum to one, the graph is disconnected, or the rounds only permute values and never average them.
     """
-    matrices = _to_matrices(matrix)
+    matrices = _convert_to_matrices(matrix)
     for number, weights in enumerate(matrices):
         _check_weights(weights, number if len(matrices) > 1 else None, push)
     matrices = [_normalize_sums(weights.clamp(min=0), 0 if push else 1) for weights in matrices]
-    _check_mixing(matrices)
+    _check_reaches_consensus(matrices)
     rounds = [Round.from_matrix(weights) for weights in matrices]
     if name is None:
         keys = " ".join(round.key for round in rounds)
@@ -164,7 +164,7 @@ def custom(matrix: Any, name: str | None = None, push: bool = False) -> Topology
     return Topology.cycle(name, rounds, push=push)
 
 
-def _to_matrices(given: Any) -> list[Tensor]:
+def _convert_to_matrices(given: Any) -> list[Tensor]:
     """Convert one or several weight matrices to a list of ``[W, W]`` float64 tensors."""
     import numpy as np
     import torch
@@ -192,9 +192,11 @@ _COLUMN_SUM_HELP = (
 )
 
 
-def _check_weights(weights: Tensor, number: int | None, push: bool) -> None:
-    """Check a matrix's weights and their sums; ``number`` is the round's index if there are several."""
-    where = "" if number is None else f" of round {number}"
+def _check_weights(weights: Tensor, round_index: int | None, push: bool) -> None:
+    """Check that a mixing matrix is finite and not negative, and that its rows and columns sum to one (only
+    the columns for push-sum). ``round_index`` is for the message, and None for a single matrix.
+    """
+    where = "" if round_index is None else f" of round {round_index}"
     bad = (~weights.isfinite() | (weights < -_ROUNDING)).nonzero().tolist()
     if bad:
         i, j = bad[0]
@@ -217,8 +219,10 @@ def _normalize_sums(weights: Tensor, dim: int) -> Tensor:
     return weights if bool(((sums - 1).abs() < _ROUNDING).all()) else weights / sums
 
 
-def _check_mixing(matrices: Sequence[Tensor]) -> None:
-    """Check that the graph is strongly connected, and that a period shrinks all differences."""
+def _check_reaches_consensus(matrices: Sequence[Tensor]) -> None:
+    """Check that repeating these mixing matrices leads to consensus: their graph is strongly connected, and
+    their product shrinks all differences between workers.
+    """
     import torch
 
     workers = len(matrices[0])

@@ -8,13 +8,14 @@ from math import ceil, log
 
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
-from hf_decentral.topology.base import Hosts, Topology, build_circulant, draw_permutation
+from hf_decentral.topology.base import Hosts, Topology, build_circulant_round, draw_permutation
 
 _DRAWS = 64
 
 
 def d_equistatic(workers: int, hosts: Hosts = None, seed: int = 0, graphs: int = 0) -> Topology:
-    """Return D-EquiStatic, the mean of ``M`` directed graphs ``A(u) = I / n + (1 - 1 / n) P^u``.
+    """Return the topology D-EquiStatic, a static directed graph in which each of ``n`` workers receives from
+    ``M`` neighbours at random offsets. It is the mean of ``M`` graphs ``A(u) = I / n + (1 - 1 / n) P^u``.
 
     ``P`` is the cyclic shift by one, and the shifts ``u`` are the best of several random draws. With ``M``
     about ``ln n``, mixing hardly slows down as workers are added. ``hosts`` is ignored.
@@ -27,7 +28,8 @@ def d_equistatic(workers: int, hosts: Hosts = None, seed: int = 0, graphs: int =
 
 
 def u_equistatic(workers: int, hosts: Hosts = None, seed: int = 0, graphs: int = 0) -> Topology:
-    """Return U-EquiStatic, the symmetric form of :func:`d_equistatic`.
+    """Return the topology U-EquiStatic, a static undirected graph with neighbours at ``M`` random offsets
+    ``u`` in both directions; the symmetric form of :func:`d_equistatic`.
 
     It averages the graphs ``(A(u) + A(-u)) / 2``, so a worker has up to ``2 M`` neighbours.
     """
@@ -40,20 +42,24 @@ def _build_equistatic(name: str, workers: int, seed: int, graphs: int, signs: tu
     if graphs > workers - 1:
         advice = f"leave it out for {_default_graph_count(workers)}"
         raise out_of_range("graphs", graphs, f"at most {workers - 1}, one less than workers", advice)
-    shifts = _choose_shifts(name, workers, seed, graphs or _default_graph_count(workers), signs)
+    shifts = _choose_neighbour_offsets(name, workers, seed, graphs or _default_graph_count(workers), signs)
     shift_counts = Counter(sign * u % workers for u in shifts for sign in signs)
     # Integers are divided only once, so that the mean of all graphs is 1 / n to the last bit.
     total = workers * len(shifts) * len(signs)
     weights = {-u: times * (workers - 1) / total for u, times in shift_counts.items()}
-    return Topology.cycle(name, [build_circulant({0: 1 / workers, **weights}, workers)])
+    return Topology.cycle(name, [build_circulant_round({0: 1 / workers, **weights}, workers)])
 
 
 def _default_graph_count(workers: int) -> int:
     return max(1, ceil(log(workers)))
 
 
-def _choose_shifts(name: str, workers: int, seed: int, graphs: int, signs: tuple[int, ...]) -> list[int]:
-    """Return the shifts that mix fastest among 64 draws; draw more if none of those is connected."""
+def _choose_neighbour_offsets(
+    name: str, workers: int, seed: int, graphs: int, signs: tuple[int, ...]
+) -> list[int]:
+    """Return the neighbour offsets of an EquiStatic graph: the set that mixes fastest among 64 random draws,
+    or more draws if none gives a connected graph.
+    """
     best: list[int] = []
     smallest, draw = 1.0, 0
     while draw < _DRAWS or not best:

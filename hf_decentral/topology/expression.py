@@ -64,11 +64,11 @@ def evaluate(
     return topology
 
 
-def _check_arguments(text: str, name: str, given: tuple[Any, ...], most: int) -> None:
-    """Check that a topology is given 1 to ``most`` non-negative integers."""
-    if not 0 < len(given) <= most or not all(type(number) is int and number >= 0 for number in given):
-        takes = f"whole numbers of 0 or more, at most {most} of them" if most else "no arguments"
-        advice = f"write {name!r} alone" + (f", or for example '{name}(4)'" if most else "")
+def _check_arguments(text: str, name: str, given: tuple[Any, ...], max_count: int) -> None:
+    """Check that a topology's arguments in parentheses are 1 to ``max_count`` non-negative integers."""
+    if not 0 < len(given) <= max_count or not all(type(number) is int and number >= 0 for number in given):
+        takes = f"whole numbers of 0 or more, at most {max_count} of them" if max_count else "no arguments"
+        advice = f"write {name!r} alone" + (f", or for example '{name}(4)'" if max_count else "")
         raise SettingsError(f"topology {text!r} was given", f"{name!r} takes {takes}", advice)
 
 

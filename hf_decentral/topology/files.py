@@ -23,7 +23,7 @@ def read_topology(path: Path, workers: int | None) -> Topology:
     import torch
 
     readers: dict[str, Callable[[Path], Any]] = {
-        ".csv": _read_table,
+        ".csv": _read_csv_matrix,
         ".edgelist": _read_edges,
         ".json": lambda path: json.loads(read_text(path)),
         ".npy": lambda path: np.load(path, allow_pickle=False),
@@ -68,7 +68,7 @@ def _read_edges(path: Path) -> list[tuple[int, int]]:
     return edges
 
 
-def _read_table(path: Path) -> list[list[float]]:
+def _read_csv_matrix(path: Path) -> list[list[float]]:
     """Return the rows of a matrix whose cells are separated by semicolons, tabs, commas or spaces."""
     lines = [(number, line) for number, line in _read_lines(path) if not line.startswith("sep=")]
     marks = (mark for mark in ";\t," if all(mark in line.strip() for _, line in lines))

@@ -29,42 +29,47 @@ def hierarchical(workers: int, hosts: Hosts = None) -> Topology:
     if count == 1:
         return Topology.cycle("hierarchical", [Round.average(members, workers)])
     if len({len(group) for group in members}) == 1:
-        rounds = [_mix_host_means(edges, members, workers) for edges in list_base2_edges(range(count))]
+        rounds = [_build_host_mean_round(edges, members, workers) for edges in list_base2_edges(range(count))]
     else:
         rounds = [
-            _average_host_pairs(_pair_hosts(1 << k, count), members, workers)
+            _build_host_pair_round(_pair_hosts(1 << k, count), members, workers)
             for k in range((count - 1).bit_length())
         ]
     return Topology.cycle("hierarchical", rounds, hosts)
 
 
-def _mix_host_means(edges: Sequence[WeightedEdge], members: list[Group], workers: int) -> Round:
-    """Return the round ``kron(M, J_m)``, where ``M`` has the given edges between hosts of ``m``."""
+def _build_host_mean_round(edges: Sequence[WeightedEdge], host_groups: list[Group], workers: int) -> Round:
+    """Return the round in which the workers of each host take their host's mean, mixed with a partner host's
+    mean by the weight of their edge. All hosts have the same number of workers.
+    """
     rows: list[Row] = [((worker, 1.0),) for worker in range(workers)]
-    size = len(members[0])
-    weights = {host: {host: 1.0} for host in range(len(members))}
+    size = len(host_groups[0])
+    weights = {host: {host: 1.0} for host in range(len(host_groups))}
     for i, j, weight in edges:
         weights[i], weights[j] = {i: 1 - weight, j: weight}, {j: 1 - weight, i: weight}
     for host, peers in weights.items():
-        row = tuple(sorted((worker, w / size) for other, w in peers.items() for worker in members[other]))
-        for worker in members[host]:
+        row = tuple(sorted((worker, w / size) for other, w in peers.items() for worker in host_groups[other]))
+        for worker in host_groups[host]:
             rows[worker] = row
     return Round(tuple(rows))
 
 
-def _average_host_pairs(pairs: Sequence[tuple[int, int]], members: list[Group], workers: int) -> Round:
-    """Return the round in which each pair of hosts, and each unpaired host, takes its workers' mean."""
-    unions = [members[i] + members[j] for i, j in pairs]
-    return Round.average([*unions, *_find_unpaired(pairs, members)], workers)
+def _build_host_pair_round(pairs: Sequence[tuple[int, int]], host_groups: list[Group], workers: int) -> Round:
+    """Return the round in which all workers of each pair of hosts average together; an unpaired host averages
+    internally.
+    """
+    unions = [host_groups[i] + host_groups[j] for i, j in pairs]
+    return Round.average([*unions, *_find_unpaired_hosts(pairs, host_groups)], workers)
 
 
-def _find_unpaired(pairs: Sequence[tuple[int, int]], members: list[Group]) -> list[Group]:
+def _find_unpaired_hosts(pairs: Sequence[tuple[int, int]], host_groups: list[Group]) -> list[Group]:
     paired = {host for pair in pairs for host in pair}
-    return [group for host, group in enumerate(members) if host not in paired]
+    return [group for host, group in enumerate(host_groups) if host not in paired]
 
 
 def aer(workers: int, hosts: Hosts = None) -> Topology:
-    """Return the alternating exponential ring (From Promise to Practice, arXiv 2410.11998).
+    """Return the alternating exponential ring topology (From Promise to Practice, arXiv 2410.11998), which
+    alternates between averaging within hosts and across pairs of hosts.
 
     Hosts are paired at distances 1, 2, 4, ... Each distance takes two rounds: in one a pair averages over
     both hosts, in the other each host averages internally. Every second pair reverses that order, so that
@@ -80,22 +85,26 @@ def aer(workers: int, hosts: Hosts = None) -> Topology:
         return Topology.cycle("aer", [Round.average(members, workers)])
     even = len({len(group) for group in members}) == 1
     if even and count & (count - 1):
-        rounds = [_mix_matching_workers(edges, members, workers) for edges in list_base2_edges(range(count))]
+        rounds = [
+            _build_cross_host_round(edges, members, workers) for edges in list_base2_edges(range(count))
+        ]
     else:
         rounds = [Round.average(groups, workers) for groups in _list_alternating_groups(members)]
     return Topology.cycle("aer", rounds)
 
 
-def _list_alternating_groups(members: list[Group]) -> list[list[Group]]:
-    """Return the groups of each round of :func:`aer`. An unpaired host averages internally."""
+def _list_alternating_groups(host_groups: list[Group]) -> list[list[Group]]:
+    """Return, for each round of the alternating exponential ring, the groups of workers that average: those
+    of one host or of a pair of hosts.
+    """
     rounds: list[list[Group]] = []
     number = 0  # the count of pairs continues across distances
-    for bit in range((len(members) - 1).bit_length()):
-        pairs = _pair_hosts(1 << bit, len(members))
-        first = _find_unpaired(pairs, members)
+    for bit in range((len(host_groups) - 1).bit_length()):
+        pairs = _pair_hosts(1 << bit, len(host_groups))
+        first = _find_unpaired_hosts(pairs, host_groups)
         second = list(first)
         for i, j in pairs:
-            alone, union = [members[i], members[j]], [members[i] + members[j]]
+            alone, union = [host_groups[i], host_groups[j]], [host_groups[i] + host_groups[j]]
             first += alone if number % 2 == 0 else union
             second += union if number % 2 == 0 else alone
             number += 1
@@ -104,7 +113,8 @@ def _list_alternating_groups(members: list[Group]) -> list[list[Group]]:
 
 
 def _pair_hosts(distance: int, count: int) -> list[tuple[int, int]]:
-    """Return as many disjoint pairs ``(j, j + distance)`` as a ring of ``count`` hosts has, sorted.
+    """Return the most disjoint pairs of hosts ``(j, j + distance)`` that fit on a ring of ``count`` hosts,
+    sorted.
 
     Steps of one distance form cycles. Each cycle is paired up from its smallest host, and one of odd length
     leaves its last host unpaired. For ``2^r`` hosts these are the paper's pairs, ``j`` and ``j ^ distance``.
@@ -121,8 +131,9 @@ def _pair_hosts(distance: int, count: int) -> list[tuple[int, int]]:
     return sorted(pairs)
 
 
-def _mix_matching_workers(edges: Sequence[WeightedEdge], members: list[Group], workers: int) -> Round:
-    """Return a round of a Base-2 graph whose nodes are hosts of ``m`` workers.
+def _build_cross_host_round(edges: Sequence[WeightedEdge], host_groups: list[Group], workers: int) -> Round:
+    """Return the round in which hosts of ``m`` workers each mix in pairs, along the weighted ``edges`` of one
+    round of a Base-2 graph.
 
     A round whose edges all have weight 1/2 takes the mean over both hosts of each. In other rounds worker
     ``k`` of a host mixes with worker ``k`` of the other, so each sends its parameters once instead of ``m``
@@ -130,10 +141,10 @@ def _mix_matching_workers(edges: Sequence[WeightedEdge], members: list[Group], w
     a host agree, up to their local steps.
     """
     if all(weight == 0.5 for _, _, weight in edges):
-        return _average_host_pairs([(i, j) for i, j, _ in edges], members, workers)
+        return _build_host_pair_round([(i, j) for i, j, _ in edges], host_groups, workers)
     rows: list[Row] = [((worker, 1.0),) for worker in range(workers)]
     for i, j, weight in edges:
-        for a, b in zip(members[i], members[j], strict=True):
+        for a, b in zip(host_groups[i], host_groups[j], strict=True):
             rows[a] = tuple(sorted(((a, 1 - weight), (b, weight))))
             rows[b] = tuple(sorted(((b, 1 - weight), (a, weight))))
     return Round(tuple(rows))

@@ -40,7 +40,7 @@ def _draw_round(axes: Any, round: Round) -> None:
     angles = [math.pi / 2 - 2 * math.pi * i / round.workers for i in range(round.workers)]
     places = [(math.cos(a), math.sin(a)) for a in angles]
     axes.set(xlim=(-1.3, 1.3), ylim=(-1.3, 1.3), aspect="equal")
-    lines, arrows = _find_connections(round, places)
+    lines, arrows = _list_lines_and_arrows(round, places)
     if lines:  # one curve with gaps: thousands of lines would take minutes
         xs, ys = ([c for a, b in lines for c in (a[axis], b[axis], math.nan)] for axis in (0, 1))
         axes.plot(xs, ys, color="0.4", linewidth=0.8, zorder=1)
@@ -55,28 +55,32 @@ def _draw_round(axes: Any, round: Round) -> None:
             axes.text(1.18 * x, 1.18 * y, str(i), ha="center", va="center", fontsize=7)
 
 
-def _find_connections(round: Round, places: list[Point]) -> tuple[list[Segment], list[Segment]]:
-    """Return lines for two-way links and arrows for one-way links; large groups are drawn as stars."""
+def _list_lines_and_arrows(round: Round, positions: list[Point]) -> tuple[list[Segment], list[Segment]]:
+    """Return the segments that draw a round: lines for two-way links, and arrows for one-way links. Large
+    averaging groups are drawn as stars.
+    """
     lines: list[Segment] = []
     arrows: list[Segment] = []
     for group in round.groups or ():
         if len(group) <= _MAX_CLIQUE_SIZE:
-            lines += itertools.combinations([places[i] for i in group], 2)
+            lines += itertools.combinations([positions[i] for i in group], 2)
         else:
-            middle = (fmean(places[i][0] for i in group), fmean(places[i][1] for i in group))
-            lines += [(places[i], middle) for i in group]
+            middle = (fmean(positions[i][0] for i in group), fmean(positions[i][1] for i in group))
+            lines += [(positions[i], middle) for i in group]
     if round.groups is None:
         for i in range(round.workers):
             for j in round.senders(i):
                 if i not in round.senders(j):
-                    arrows.append((places[j], places[i]))
+                    arrows.append((positions[j], positions[i]))
                 elif i < j:
-                    lines.append((places[i], places[j]))
+                    lines.append((positions[i], positions[j]))
     return lines, arrows
 
 
 def plot_speeds(rows: Sequence[dict[str, Any]], path: Path) -> None:
-    """Plot rounds against workers on log axes; topologies that reach the exact mean are dashed."""
+    """Plot the rounds that each topology needs for consensus against the number of workers, on log axes.
+    Topologies that reach the exact mean are dashed.
+    """
     figure = pictures.figure(8, 5)
     axes = figure.subplots()
     colours = pictures.assign_colours(row["topology"] for row in rows)

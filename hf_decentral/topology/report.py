@@ -22,10 +22,12 @@ def ignores_hosts(name: str, workers: int, hosts: Hosts) -> bool:
 
 
 def format_round(round: Round) -> str:
-    """Format a round as text: ``{0,1}`` average, ``0 <-> 2 (0.67)`` exchange, ``0 <- 1 (0.5)`` receives."""
+    """Format a round as one line of text: ``{0,1}`` is a group that averages, ``0 <-> 2 (0.67)`` a pair with
+    its weight, and ``0 <- 1 (0.5)`` a one-way link.
+    """
     if round.idle:
         return "no exchange"
-    if round.groups is None and (shifts := _find_common_shifts(round)):
+    if round.groups is None and (shifts := _find_common_neighbour_offsets(round)):
         return "each i <- " + ", ".join(f"i{shift:+d} ({weight:.3g})" for shift, weight in shifts)
     groups = round.groups or ()
     grouped = {worker for group in groups for worker in group}
@@ -45,7 +47,7 @@ def format_round(round: Round) -> str:
     return "  ".join(words) + (f"  ({idle} idle)" if idle else "")
 
 
-def _find_common_shifts(round: Round) -> tuple[tuple[int, float], ...]:
+def _find_common_neighbour_offsets(round: Round) -> tuple[tuple[int, float], ...]:
     """Return the ``(shift, weight)`` pairs if all workers receive from the same offsets, else ``()``."""
     half = round.workers // 2
     rows = {
@@ -82,7 +84,9 @@ def summarize_topology(topology: Topology, mixing: Spectrum | None) -> dict[str,
 
 
 def measure_speed(topology: str, workers: int) -> dict[str, Any]:
-    """Measure the rounds to consensus and return them as a dict; ``reason`` explains a missing count."""
+    """Count the rounds that the named topology needs to bring ``workers`` to consensus, and return a dict for
+    the report; its ``reason`` explains a missing count.
+    """
     cell = {"topology": topology, "workers": workers}
     try:
         result = measure_mixing(build(topology, workers), REDUCTION_FACTOR)

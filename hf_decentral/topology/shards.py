@@ -17,7 +17,9 @@ from hf_decentral.topology.base import Group, Topology, group_by_host
 
 @dataclass(frozen=True)
 class Shards:
-    """One worker's part in a sharded exchange between two hosts."""
+    """The workers and the weight of an average over two hosts in which each worker sends only its own shard
+    of the parameters across the network.
+    """
 
     inside: Group  # the workers of its host, ascending; the `k`-th has the `k`-th shard
     # The workers of the other host. Empty if this host takes only its own mean, in a round that does not
@@ -27,7 +29,9 @@ class Shards:
 
 
 def assign_shards(round: Round, hosts: Iterable[int]) -> dict[int, Shards]:
-    """Return the part of each worker that can exchange shards; two paired hosts do so wholly or not."""
+    """Return, by worker, the plan for running this round as a reduce-scatter within the host, a swap of
+    shards with a partner host, and an all-gather. Hosts whose weights do not allow that are left out.
+    """
     members = group_by_host(round.workers, tuple(hosts))
     host = {worker: number for number, group in enumerate(members) for worker in group}
     shards: dict[int, Shards] = {}
@@ -36,31 +40,35 @@ def assign_shards(round: Round, hosts: Iterable[int]) -> dict[int, Shards]:
         if len(inside) < 2 or len(others) > 1:
             continue
         across: Group = members[others.pop()] if others else ()
-        if not across and round.groups is None and _is_uniform_per_host(round, inside, ()):
+        if not across and round.groups is None and _has_uniform_host_weights(round, inside, ()):
             shards.update((worker, Shards(inside, (), 0.0)) for worker in inside)
         if (
             len(across) == len(inside)
-            and _is_uniform_per_host(round, inside, across)
-            and _is_uniform_per_host(round, across, inside)
+            and _has_uniform_host_weights(round, inside, across)
+            and _has_uniform_host_weights(round, across, inside)
         ):
             weight = dict(round.rows[inside[0]])[across[0]] * len(across)
             shards.update((worker, Shards(inside, across, weight)) for worker in inside)
     return shards
 
 
-def _is_uniform_per_host(round: Round, inside: Group, across: Group) -> bool:
-    """Return whether the workers ``inside`` share one row, which covers both hosts with one weight each."""
-    row = round.rows[inside[0]]
+def _has_uniform_host_weights(round: Round, own_workers: Group, partner_workers: Group) -> bool:
+    """Return whether all workers of a host use identical mixing weights, which cover exactly their own and
+    the partner host's workers and are equal within each of the two.
+    """
+    row = round.rows[own_workers[0]]
     weights = dict(row)
     return (
-        all(round.rows[worker] == row for worker in inside)
-        and weights.keys() == {*inside, *across}
-        and all(len({weights[worker] for worker in group}) <= 1 for group in (inside, across))
+        all(round.rows[worker] == row for worker in own_workers)
+        and weights.keys() == {*own_workers, *partner_workers}
+        and all(len({weights[worker] for worker in group}) <= 1 for group in (own_workers, partner_workers))
     )
 
 
 def find_sharded_rounds(topology: Topology) -> dict[str, dict[int, Shards]]:
-    """Return the sharded exchanges of a topology's repeating rounds, by round key and worker."""
+    """Find the rounds of a topology in which each worker need send only its shard of the parameters to
+    another host, and return the workers' shard assignments by round key and worker.
+    """
     by_round: dict[str, dict[int, Shards]] = {}
     for phase in topology.phases:
         by_round.update(find_sharded_rounds(phase))

@@ -27,7 +27,9 @@ _SEARCH_STEP, _SEARCH_LIMIT = 0.02, 2.2  # search for the stable step; none exce
 
 @dataclass(frozen=True)
 class Spectrum:
-    """How fast a period of a topology mixes, and the largest learning rate that is stable on it."""
+    """The convergence properties of a topology: how fast one cycle of its rounds shrinks the differences
+    between workers, and the largest stable learning rate.
+    """
 
     # Rounds after which all workers hold the mean; None if it is only approached, or rounds are redrawn.
     exact: int | None
@@ -41,7 +43,8 @@ class Spectrum:
 
 
 def spectrum(topology: Topology) -> Spectrum:
-    """Compute the :class:`Spectrum` of one period in float64, or of 64 rounds if there is no period.
+    """Compute a topology's mixing rates and largest stable learning rate in float64, over one cycle of its
+    rounds, or over 64 rounds if they never repeat.
 
     This takes about eighty spectral radii of ``[W, W]`` matrices: seconds for a hundred workers or more.
     """
@@ -61,7 +64,8 @@ def spectrum(topology: Topology) -> Spectrum:
 
 
 def measure_contraction(topology: Topology) -> float:
-    """Return the mean factor by which a round multiplies ``sum_i |x_i - mean|^2``.
+    """Return the mean factor by which a round shrinks the workers' squared distance from their mean,
+    ``sum_i |x_i - mean|^2``.
 
     The mean is over all directions of the differences, and over one period or 64 rounds.
 
@@ -74,7 +78,8 @@ def measure_contraction(topology: Topology) -> float:
 
 
 def largest_stable_step(matrices: Sequence[Tensor]) -> float:
-    """Return the largest ``a`` up to which ``prod_t (M_t - a I)`` has spectral radius <= 1.
+    """Return the largest learning rate times curvature, ``a``, up to which gossip SGD with the mixing
+    matrices ``M_t`` is stable, that is, ``prod_t (M_t - a I)`` has spectral radius <= 1.
 
     For one symmetric matrix that is 1 plus its smallest eigenvalue.
     """
@@ -141,25 +146,27 @@ class MixingSpeed:
     how: str = "run"
 
 
-def measure_mixing(topology: Topology, factor: float = 1e6, most: int = MAX_ROUNDS) -> MixingSpeed:
+def measure_mixing(topology: Topology, factor: float = 1e6, max_rounds: int = MAX_ROUNDS) -> MixingSpeed:
     """Count the rounds until the consensus distance of random values is ``factor`` times smaller.
 
     The rounds are applied to ``[W, 4]`` normal samples, at a cost proportional to their nonzero weights. If
     every round is the same circulant, as in a ring, counts above a thousand are computed instead: see
-    :func:`count_circulant_rounds`. For redrawn rounds the result is the median of five runs.
+    :func:`predict_rounds_to_consensus`. For redrawn rounds the result is the median of five runs.
     """
     if topology.repeated() is None:
-        draws = [_simulate_mixing(topology, factor, most, k * most).rounds for k in range(_DRAWS)]
-        middle = sorted(most + 1 if rounds is None else rounds for rounds in draws)[_DRAWS // 2]
-        return MixingSpeed(middle if middle <= most else None, how="median")
-    soon = _simulate_mixing(topology, factor, min(most, _QUICK_ROUNDS))
+        draws = [_simulate_mixing(topology, factor, max_rounds, k * max_rounds).rounds for k in range(_DRAWS)]
+        middle = sorted(max_rounds + 1 if rounds is None else rounds for rounds in draws)[_DRAWS // 2]
+        return MixingSpeed(middle if middle <= max_rounds else None, how="median")
+    soon = _simulate_mixing(topology, factor, min(max_rounds, _QUICK_ROUNDS))
     if soon.rounds is None and topology.period == 1 and _is_circulant(topology(0)):
-        return MixingSpeed(count_circulant_rounds(topology(0), factor), how="eigenvalues")
-    return soon if soon.rounds is not None else _simulate_mixing(topology, factor, most)
+        return MixingSpeed(predict_rounds_to_consensus(topology(0), factor), how="eigenvalues")
+    return soon if soon.rounds is not None else _simulate_mixing(topology, factor, max_rounds)
 
 
-def _simulate_mixing(topology: Topology, factor: float, most: int, first: int = 0) -> MixingSpeed:
-    """Apply the rounds from step ``first`` on, and count them until the distance has fallen by ``factor``."""
+def _simulate_mixing(topology: Topology, factor: float, max_rounds: int, first_step: int = 0) -> MixingSpeed:
+    """Apply a topology's rounds to random values, from step ``first_step`` on, and count the rounds until
+    their distance from the mean is ``factor`` times smaller.
+    """
     import torch
 
     drawn = (
@@ -172,8 +179,8 @@ def _simulate_mixing(topology: Topology, factor: float, most: int, first: int = 
     period = topology.period
     apply = lru_cache(maxsize=period or 1)(lambda step: as_operator(topology(step)))
     before, needed = begin, None
-    for count in range(1, most + 1):
-        step = first + count - 1
+    for count in range(1, max_rounds + 1):
+        step = first_step + count - 1
         x = apply(step % period if period else step)(x)
         left = _frobenius_norm(x)
         if left < _EXACT * begin and before > _SIGNIFICANT * begin:
@@ -186,8 +193,9 @@ def _simulate_mixing(topology: Topology, factor: float, most: int, first: int = 
     return MixingSpeed(needed)
 
 
-def count_circulant_rounds(round: Round, factor: float) -> int | None:
-    """Return how many circulant rounds shrink the expected squared distance by ``factor^2``.
+def predict_rounds_to_consensus(round: Round, factor: float) -> int | None:
+    """Return how often a circulant round, such as a ring's, must be repeated to make the workers' distance
+    from their mean ``factor`` times smaller in expectation; None if it never is.
 
     The round's eigenvalues ``l`` are the Fourier transform of a row. I.i.d. initial values have equal energy
     in each of its orthogonal eigenvectors, so ``k`` rounds multiply the squared differences by ``sum |l|^(2
@@ -220,7 +228,9 @@ def _is_circulant(round: Round) -> bool:
 
 
 def as_operator(round: Round) -> Callable[[Array], Array]:
-    """Return a function that applies the round to a ``[W, S]`` array; shared rows are summed once."""
+    """Return a function that multiplies a ``[workers, samples]`` array by the round's sparse mixing matrix.
+    Rows that several workers share are computed once.
+    """
     import numpy as np
 
     place: dict[int, int] = {}

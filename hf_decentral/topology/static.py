@@ -6,14 +6,16 @@ from collections.abc import Iterable
 from math import isqrt
 
 from hf_decentral.rounds import Round, Row
-from hf_decentral.topology.base import Hosts, Topology, build_circulant, unsupported_workers_error
+from hf_decentral.topology.base import Hosts, Topology, build_circulant_round, unsupported_workers_error
 
 
 def ring(workers: int, hosts: Hosts = None) -> Topology:
-    """Return the ring: worker ``i`` averages with ``i - 1`` and ``i + 1``; complete below four workers."""
+    """Return the ring topology: worker ``i`` averages with ``i - 1`` and ``i + 1``. Below four workers that
+    is the complete graph.
+    """
     if workers < 4:
         return Topology.cycle("ring", [Round.average([range(workers)], workers)])
-    return Topology.cycle("ring", [build_circulant({-1: 1 / 3, 0: 1 / 3, 1: 1 / 3}, workers)])
+    return Topology.cycle("ring", [build_circulant_round({-1: 1 / 3, 0: 1 / 3, 1: 1 / 3}, workers)])
 
 
 def complete(workers: int, hosts: Hosts = None) -> Topology:
@@ -22,7 +24,8 @@ def complete(workers: int, hosts: Hosts = None) -> Topology:
 
 
 def star(workers: int, hosts: Hosts = None) -> Topology:
-    """Return the star, in which worker 0 and each other worker give each other the weight ``1 / W``.
+    """Return the star topology on ``W`` workers: each averages only with worker 0, along an edge of weight
+    ``1 / W``.
 
     The others keep the rest (Metropolis weights). The second eigenvalue is ``1 - 1 / W``. ``hosts`` is
     ignored.
@@ -81,7 +84,7 @@ def torus(workers: int, hosts: Hosts = None) -> Topology:
         return Topology.cycle("torus", [Round.identity(1)])
     a, b = _choose_grid_shape(workers)
     if a == 1:
-        raise unsupported_workers_error("torus", workers, "a x b workers, a and b 3 or more", fills_torus)
+        raise unsupported_workers_error("torus", workers, "a x b workers, a and b 3 or more", can_form_torus)
     rows = []
     for i in range(workers):
         row, column = divmod(i, b)
@@ -91,7 +94,7 @@ def torus(workers: int, hosts: Hosts = None) -> Topology:
     return Topology.cycle("torus", [Round(tuple(rows))])
 
 
-def fills_torus(workers: int) -> bool:
+def can_form_torus(workers: int) -> bool:
     """Return whether the workers fill a grid with sides of at least 3, or there is only one."""
     return workers == 1 or _choose_grid_shape(workers)[0] > 1
 

@@ -11,35 +11,38 @@ from hf_decentral.topology.shards import Shards, find_sharded_rounds
 
 
 def count_sent(
-    round: Round, coded: bool = False, shards: Mapping[int, Shards] | None = None
+    round: Round, compressed: bool = False, shards: Mapping[int, Shards] | None = None
 ) -> tuple[float, ...]:
     """Return what each worker sends in a round, in multiples of the parameters' bytes.
 
     A worker in ``shards``, with ``m`` workers on its host, sends ``(m - 1) / m`` in each of its two exchanges
     inside the host, and ``1 / m`` to the other host if there is one. A mean over ``q >= 3`` workers is one
     ring All-Reduce, ``2 (q - 1) / q``. Otherwise a worker sends a whole copy to each receiver. It always does
-    if ``coded``, since compressed messages cannot be summed on the way.
+    if ``compressed``, since compressed messages cannot be summed on the way.
     """
     groups = {worker: len(group) for group in round.groups or () for worker in group}
-    if coded and round.groups is not None:  # listing the receivers of large groups is slow
+    if compressed and round.groups is not None:  # listing the receivers of large groups is slow
         return tuple(groups.get(i, 1) - 1.0 for i in range(round.workers))
-    if coded:
+    if compressed:
         return tuple(float(len(round.receivers(i))) for i in range(round.workers))
     return tuple(
-        _count_worker_sent(round, i, groups.get(i, 0), (shards or {}).get(i)) for i in range(round.workers)
+        _count_copies_sent_by_worker(round, i, groups.get(i, 0), (shards or {}).get(i))
+        for i in range(round.workers)
     )
 
 
 def count_mean_sent(topology: Topology, rounds: Sequence[Round], coded: bool = False) -> float:
-    """Return the mean of :func:`count_sent` over all workers and the given rounds of a topology."""
+    """Return what a worker sends per round, in multiples of the parameters' size, averaged over all workers
+    and the given rounds of a topology.
+    """
     shards = find_sharded_rounds(topology)
     return fmean(
         fmean(count_sent(round, coded, shards.get(round.key) if shards else None)) for round in rounds
     )
 
 
-def _count_worker_sent(round: Round, worker: int, group: int, shards: Shards | None) -> float:
+def _count_copies_sent_by_worker(round: Round, worker: int, group_size: int, shards: Shards | None) -> float:
     if shards is not None:
         size = len(shards.inside)
         return (2 * (size - 1) + (1 if shards.across else 0)) / size
-    return 2 * (group - 1) / group if group > 2 else float(len(round.receivers(worker)))
+    return 2 * (group_size - 1) / group_size if group_size > 2 else float(len(round.receivers(worker)))

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from hf_decentral import averaging, decentralize, topology
-from hf_decentral.codecs.blockwise import Stochastic
+from hf_decentral.codecs.blockwise import StochasticBlockwise
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.transport import Memory
@@ -106,7 +106,7 @@ def sesgd(x):
 
 
 def rounded(row, seed, bits=8):
-    codec, x = Stochastic(bits), torch.from_numpy(row)
+    codec, x = StochasticBlockwise(bits), torch.from_numpy(row)
     message = torch.zeros(codec.size(len(x)), dtype=torch.uint8)
     codec.encode(x, message, seed)
     return codec.add_(torch.zeros_like(x), message, 1.0).numpy()

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from hf_decentral.topology import TABLE, build, custom, spectrum
-from hf_decentral.topology.spectrum import MixingSpeed, count_circulant_rounds, measure_mixing
+from hf_decentral.topology.spectrum import MixingSpeed, measure_mixing, predict_rounds_to_consensus
 
 
 @pytest.mark.parametrize("name", [name for name, entry in TABLE.items() if entry.exact])
@@ -34,11 +34,13 @@ def test_a_static_one_takes_as_long_as_its_eigenvalue_says(name: str) -> None:
 
 def test_what_is_computed_is_what_is_counted() -> None:
     ring = build("ring", 32)
-    counted, computed = measure_mixing(ring).rounds, count_circulant_rounds(ring(0), 1e6)
+    counted, computed = measure_mixing(ring).rounds, predict_rounds_to_consensus(ring(0), 1e6)
     assert counted is not None and computed is not None
     assert counted == pytest.approx(computed, rel=0.03)
     directed = build("static_exponential", 50)
-    assert count_circulant_rounds(directed(0), 1e6) == pytest.approx(measure_mixing(directed).rounds, abs=1)
+    assert predict_rounds_to_consensus(directed(0), 1e6) == pytest.approx(
+        measure_mixing(directed).rounds, abs=1
+    )
 
 
 def test_a_long_ring_is_computed() -> None:
@@ -61,7 +63,7 @@ def test_what_takes_too_long_is_not_waited_for() -> None:
     slow[1, 1] += 1e-7
     slow[0, 1] -= 1e-7
     slow[1, 0] -= 1e-7
-    assert measure_mixing(custom(slow), most=100) == MixingSpeed(None)
+    assert measure_mixing(custom(slow), max_rounds=100) == MixingSpeed(None)
 
 
 def test_another_factor() -> None:
