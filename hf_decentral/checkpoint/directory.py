@@ -16,7 +16,7 @@ from pathlib import Path
 from hf_decentral.checkpoint.disks import Gather, find_writers
 from hf_decentral.checkpoint.folder import (
     REPLICAS,
-    Saving,
+    CheckpointWriter,
     describe_load_failure,
     is_complete,
     read_manifest,
@@ -27,11 +27,11 @@ TRAINER_PREFIX = "checkpoint-"
 ACCELERATE_PREFIX = "checkpoints/checkpoint_"
 RUN_FOLDER_PREFIX = "checkpoints/step_"
 _SLOT_PREFIX = "slot-"
-_SET_ASIDE = re.compile(r"\.(.+)\.(former|old)")  # how Saving names a checkpoint while it replaces it
+_SET_ASIDE = re.compile(r"\.(.+)\.(former|old)")  # the backup of a checkpoint that is being overwritten
 
 
 class CheckpointDir:
-    """The checkpoints ``root/<prefix><number>`` on this process's disk.
+    """Finds and deletes a run's numbered checkpoints, ``root/<prefix><number>``, on this process's disk.
 
     Args:
         root: the run's output directory, which need not exist.
@@ -46,7 +46,7 @@ class CheckpointDir:
         self.folder, self._stem = (self.root / prefix).parent, Path(prefix).name
 
     def get_path(self, number: int, digits: int = 1) -> Path:
-        """Return the path of a checkpoint, with its number padded to ``digits``."""
+        """Return the path of checkpoint ``number``, which is zero-padded to ``digits`` digits in the name."""
         return self.folder / f"{self._stem}{number:0{digits}d}"
 
     def parse_number(self, path: Path) -> int | None:
@@ -64,27 +64,33 @@ class CheckpointDir:
         return {number: path for number, path in self.list_all().items() if is_complete(path)}
 
     def find_latest(self, *others: CheckpointDir) -> Path | None:
-        """Return the latest complete checkpoint here or in ``others``; this directory wins a tie.
+        """Return the latest complete checkpoint in this directory or ``others``; this one wins a tie.
 
-        One that :meth:`recover` would restore here counts too.
+        A checkpoint that an interrupted save left under its backup name counts too; see :meth:`recover`.
         """
         found = {n: path for each in (*others, self) for n, path in each.list_complete().items()}
-        found |= {self.parse_number(path) or 0: path for path, _ in self._list_set_aside()}
+        found |= {self.parse_number(path) or 0: path for path, _ in self._list_backed_up_checkpoints()}
         return found[max(found)] if found else None
 
-    def _list_set_aside(self) -> list[tuple[Path, bool]]:
-        """Return each checkpoint whose replacement was killed, and whether that was written in place."""
+    def _list_backed_up_checkpoints(self) -> list[tuple[Path, bool]]:
+        """Return the checkpoints that an interrupted overwrite left under a backup name.
+
+        Each item is the original path, and whether the new checkpoint was being written directly to it.
+        """
         matches = filter(None, (_SET_ASIDE.fullmatch(path.name) for path in self.folder.glob(".*")))
         found = [(self.folder / match[1], match[2] == "former") for match in matches]
         return sorted(entry for entry in found if self.parse_number(entry[0]) is not None)
 
     def recover(self, rank: int, gather: Gather, only: str | None = None) -> None:
-        """Restore the checkpoints that a killed save had moved aside to replace them. Collective.
+        """Restore the checkpoints that a killed process was overwriting, from their backups. Collective.
 
-        A replacement is kept only if it was committed on every disk. ``only`` selects one by its name.
+        The new version is kept only if it was committed on every disk. ``only`` restricts this to the
+        checkpoint folder of that name.
         """
         own = [
-            (path.name, in_place) for path, in_place in self._list_set_aside() if only in (None, path.name)
+            (path.name, in_place)
+            for path, in_place in self._list_backed_up_checkpoints()
+            if only in (None, path.name)
         ]
         for name, in_place in sorted(set().union(*gather(own))):
             target = self.folder / name
@@ -92,9 +98,9 @@ class CheckpointDir:
             tokens = set().union(*gather([read_manifest(target).get("token")] if exists else []))
             # One rank per disk: a second one could delete what the first has just restored.
             is_writer = rank in find_writers(self.folder, rank, gather)
-            saving = Saving(target, rank, gather, in_place)
+            saving = CheckpointWriter(target, rank, gather, in_place)
             for action in (
-                (saving.discard_replacement, saving.recover) if len(tokens) > 1 else (saving.recover,)
+                (saving.discard_new_checkpoint, saving.recover) if len(tokens) > 1 else (saving.recover,)
             ):
                 run_on_all_ranks(gather, action if is_writer else lambda: None, describe_load_failure(target))
 
@@ -111,11 +117,11 @@ class CheckpointDir:
         return next((path for key, path in reversed(own.items()) if key in common), None)
 
     def get_slot(self, slot: int | None) -> CheckpointDir:
-        """Return the directory of one host of a lighthouse run. Each has its own, since each saves alone."""
+        """Return the checkpoint directory of host number ``slot`` in a fault-tolerant (lighthouse) run."""
         return CheckpointDir(self.root / f"{_SLOT_PREFIX}{slot}", self._prefix)
 
     def list_slots(self) -> list[CheckpointDir]:
-        """Return the directories that the hosts of a lighthouse run have created."""
+        """Return the per-host checkpoint directories that a fault-tolerant (lighthouse) run has created."""
         return [CheckpointDir(path, self._prefix) for path in sorted(self.root.glob(f"{_SLOT_PREFIX}*"))]
 
     def rotate(
@@ -123,8 +129,8 @@ class CheckpointDir:
     ) -> None:
         """Delete the oldest checkpoints until ``limit`` remain; None keeps all.
 
-        These are kept even beyond the limit: the latest, the latest with finite weights, the latest finite
-        one that holds the mean, and ``best``.
+        These are kept even beyond the limit: the latest, the latest without NaN or infinite weights, the
+        latest such one that holds the workers' averaged weights, and ``best``.
 
         Args:
             candidates: the checkpoints to consider, oldest first. Default: all, by number.

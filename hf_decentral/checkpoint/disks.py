@@ -20,10 +20,11 @@ logger = logging.getLogger(__name__)
 
 
 def find_writers(folder: Path, rank: int, gather: Gather, name: str = "") -> list[int]:
-    """Return the lowest rank on each disk that holds ``folder``, which is created. Collective.
+    """Create ``folder``, and return the ranks that write to it: the lowest on each disk. Collective.
 
-    Paths and host names prove nothing, so each process leaves a file there and looks for those of the others.
-    ``name`` is the entry to be created in ``folder``; processes that differ in it get separate writers.
+    Paths and host names do not show who shares a disk, so each process leaves a marker file in the folder and
+    looks for those of the others. ``name`` is the entry to be created in ``folder``; processes that pass
+    different names get separate writers.
     """
     prefix = f".disk-{gather(uuid.uuid4().hex)[0]}-{zlib.crc32(os.fsencode(name))}-"
     marker = folder / f"{prefix}{rank}"
@@ -52,7 +53,7 @@ def announce_disks(folder: str, disks: int, on_each_host: bool = False) -> None:
 
 
 @contextmanager
-def stage_files(folder: Path) -> Iterator[Path]:
+def write_files_atomically(folder: Path) -> Iterator[Path]:
     """Yield a temporary folder; on exit, move each of its files atomically into ``folder``."""
     folder.mkdir(parents=True, exist_ok=True)
     private = Path(tempfile.mkdtemp(prefix=".saving-", dir=folder))

@@ -78,7 +78,7 @@ def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple
 
 
 def describe_load_failure(folder: Path) -> tuple[str, str, str]:
-    """Return the three parts of the error for a checkpoint that a rank cannot read."""
+    """Return the problem, expectation and advice of the error for an unreadable checkpoint."""
     return (
         f"the checkpoint {folder} cannot be loaded",
         "expected a complete folder from this run's save_state() or Trainer; nothing was loaded, on any "
@@ -87,8 +87,8 @@ def describe_load_failure(folder: Path) -> tuple[str, str, str]:
     )
 
 
-class Saving:
-    """One save of a checkpoint: call :meth:`open`, :meth:`run_on_all_ranks` for each part, :meth:`commit`.
+class CheckpointWriter:
+    """Writes one checkpoint atomically: call :meth:`open`, :meth:`run_on_all_ranks`, then :meth:`commit`.
 
     If one rank fails, all raise a CheckpointError that names it, and the previous checkpoint is restored.
 
@@ -114,26 +114,26 @@ class Saving:
         self._moved = self._placed = self._complete = False
 
     def open(self) -> None:
-        """Choose a writer for each disk, and create an empty folder there. Collective."""
+        """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
         writers = find_writers(self.target.parent, self._worker, self._gather, self.target.name)
         self.is_writer, self.disks = self._worker in writers, len(writers)
         self.run_on_all_ranks(lambda: self._create_folder() if self.is_writer else None)
 
     def _create_folder(self) -> None:
-        """Create the empty folder. A token file marks it as unfinished until the commit."""
+        """Create the empty checkpoint folder, with a marker file that flags it as unfinished."""
         if self.target.exists() and not self.target.is_dir():
             raise OSError(f"{self.target} is a file, not a folder")
         self.recover()
         if self._in_place and (self.target / MANIFEST).is_file():
-            self._move_previous_aside()
+            self._back_up_previous_checkpoint()
         for path in {self._new, self.path}:
             shutil.rmtree(path, ignore_errors=True)
         self.path.mkdir(parents=True)
         self._placed = self._in_place
         (self.path / self._token).touch()
 
-    def _move_previous_aside(self) -> None:
+    def _back_up_previous_checkpoint(self) -> None:
         self.target.rename(self._previous)
         self._moved = True
 
@@ -149,10 +149,10 @@ class Saving:
                     shutil.rmtree(self.target, ignore_errors=True)
                 with suppress(FileNotFoundError):
                     self._previous.rename(self.target)
-            self._delete_previous()
+            self._delete_previous_checkpoint()
 
-    def discard_replacement(self) -> None:
-        """Delete the target if the previous checkpoint still exists, so that :meth:`recover` restores it."""
+    def discard_new_checkpoint(self) -> None:
+        """Delete the new checkpoint if the old one's backup exists, so that :meth:`recover` restores it."""
         if self._previous.exists():
             (self.target / MANIFEST).unlink(missing_ok=True)
             shutil.rmtree(self.target, ignore_errors=True)
@@ -178,20 +178,20 @@ class Saving:
             raise
 
     def commit(self, metadata: dict[str, Any]) -> None:
-        """Write the manifest, move the folder into place, and delete the previous one. Collective.
+        """Finish the save: write the manifest, rename the folder, delete the one it replaces. Collective.
 
-        ``metadata`` is stored in the manifest, along with the list of files and the token of this save.
+        The manifest is a JSON file with ``metadata``, the list of files and a random ID of this save.
         """
         self.run_on_all_ranks(lambda: self._commit(metadata) if self.is_writer else None)
         try:
             if self.is_writer:
-                self._delete_previous()
+                self._delete_previous_checkpoint()
         except OSError as error:
             logger.warning("%s is complete, but %s was not deleted: %s", self.target, self._previous, error)
         self._gather(None)
 
     def _commit(self, metadata: dict[str, Any]) -> None:
-        """Write the manifest, flush all files to the disk, and rename the folder to its target."""
+        """Write the manifest, flush all files to the disk, and give the folder its final name."""
         (self.path / self._token).unlink(missing_ok=True)
         files = {p.relative_to(self.path).as_posix(): p for p in sorted(self.path.rglob("*")) if p.is_file()}
         known = metadata.get(REPLICAS, {})
@@ -208,14 +208,14 @@ class Saving:
         manifest.rename(self.path / MANIFEST)
         if not self._in_place:
             if self.target.exists():
-                self._move_previous_aside()
+                self._back_up_previous_checkpoint()
             self.path.rename(self.target)
             self._placed = True
         self._complete = True
         _sync_to_disk(self.target.parent)
 
-    def _delete_previous(self) -> None:
-        """Delete the previous checkpoint, but move files that the user added to it into the new one."""
+    def _delete_previous_checkpoint(self) -> None:
+        """Delete the checkpoint that was overwritten, after moving the user's own files to the new one."""
         if not self._previous.exists():
             return
         ours = {MANIFEST, *read_manifest(self._previous).get("files", {})}
@@ -256,7 +256,10 @@ def read_manifest(folder: Path) -> dict[str, Any]:
 
 
 def lacks_mean(folder: Path) -> bool:
-    """Return whether a checkpoint holds only the workers' replicas, as after a signal under gossip."""
+    """Return whether a checkpoint holds each worker's own weights, but not their average.
+
+    A gossip run saves such a checkpoint when a stop signal leaves no time to average.
+    """
     return REPLICAS in read_manifest(folder)
 
 
@@ -270,9 +273,11 @@ def compute_checksum(path: Path) -> int:
 
 
 def verify_files(folder: Path, own: Collection[str], first: bool) -> None:
-    """Check the size and CRC-32 of the files that this rank needs: its ``own`` and the shared ones.
+    """Check the size and CRC-32 of the checkpoint files that this rank needs.
 
-    Only the ``first`` rank of each host reads the shared files; the others check their sizes.
+    Args:
+        own: the names of this rank's own files. Files that all ranks share are checked too.
+        first: True on the first rank of each host. The others check only the shared files' sizes.
 
     Raises:
         UnusableCheckpoint: a file is missing or damaged.
@@ -293,7 +298,7 @@ def verify_files(folder: Path, own: Collection[str], first: bool) -> None:
 
 
 def has_manifest(folder: Path) -> bool:
-    """Return whether a save to this folder was committed."""
+    """Return whether a checkpoint folder has the manifest file, which a save writes last."""
     return (folder / MANIFEST).is_file()
 
 
@@ -305,12 +310,12 @@ def remove_stale_manifest(folder: Path) -> None:
 
 
 def was_interrupted(folder: Path) -> bool:
-    """Return whether a save was opened but never committed, which leaves its token file behind."""
+    """Return whether a save to this folder began but never finished, leaving its marker file behind."""
     return any(folder.glob("[0-9a-f]" * 32))
 
 
 def needs_manifest(folder: Path) -> bool:
-    """Return whether :class:`Saving` wrote to this folder, rather than the stock Trainer alone."""
+    """Return whether this package wrote to a checkpoint, which is then complete only with a manifest."""
     return has_manifest(folder) or was_interrupted(folder) or any(folder.glob("decentral_worker_*.pt"))
 
 

@@ -21,7 +21,7 @@ from typing import Any, ClassVar, NoReturn
 import torch.distributed as dist
 from accelerate import Accelerator
 
-from hf_decentral.checkpoint.signals import DeferredSignals, protect_loader_workers
+from hf_decentral.checkpoint.signals import DeferredSignals, shield_loader_workers_from_signals
 from hf_decentral.engine import last_round, stopping
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
@@ -42,8 +42,11 @@ class Interrupted(Preempted, KeyboardInterrupt):
     """Training was saved and stopped by Ctrl-C; ``except KeyboardInterrupt`` catches this too."""
 
 
-def _get_exchange_timeout() -> float:
-    """Return how long after a signal steps still wait for their exchanges: a third of the grace period."""
+def _get_timeout_after_signal() -> float:
+    """Return how many seconds a step may still wait for communication after a stop signal.
+
+    This is a third of the time that the launcher grants before it kills the process.
+    """
     given = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "")
     return (int(given) if given.isdecimal() else 30) / 3
 
@@ -52,19 +55,20 @@ def _gather_from_ranks(value: Any) -> list[Any]:
     return messages.gather(value) if dist.is_initialized() else [value]
 
 
-class Preemption:
+class StopSignalCoordinator:
     """Watches for stop signals, and agrees with all ranks on the last step. Creating it is collective.
 
     Args:
         override: signals to handle even if the script has a handler for them.
     """
 
-    _latest: ClassVar[Preemption | None] = None
+    _latest: ClassVar[StopSignalCoordinator | None] = None
     _postponed: ClassVar[int] = 0
 
     def __init__(self, override: Collection[int] = ()) -> None:
-        if Preemption._latest is not None:  # an earlier loop without end_training() still holds the handlers
-            Preemption._latest.close()
+        # An earlier loop without end_training() still holds the handlers.
+        if StopSignalCoordinator._latest is not None:
+            StopSignalCoordinator._latest.close()
         tokens = _gather_from_ranks(uuid.uuid4().hex)  # the store may outlive a restart of the workers
         self._key, self._size = f"hf_decentral/stop/{tokens[0]}", len(tokens)
         self._rank = dist.get_rank() if self._size > 1 else 0
@@ -77,14 +81,17 @@ class Preemption:
         self._missing: tuple[int, ...] = ()
         self._thread: threading.Thread | None = None
         self.signals = DeferredSignals(override)
-        self.signals.received, Preemption._postponed = self.signals.received or Preemption._postponed, 0
+        self.signals.received, StopSignalCoordinator._postponed = (
+            self.signals.received or StopSignalCoordinator._postponed,
+            0,
+        )
         if self._size > 1:
             store = dist.distributed_c10d._get_default_store()
             self._thread = threading.Thread(
-                target=self._run_thread, args=(store,), name="preemption", daemon=True
+                target=self._coordinate_stop, args=(store,), name="preemption", daemon=True
             )
             self._thread.start()
-        Preemption._latest = self
+        StopSignalCoordinator._latest = self
         stopping.set_signal_probe(lambda: self._answered or bool(self.signals.received))
         atexit.register(self.close)
 
@@ -114,7 +121,10 @@ class Preemption:
         return self._step == self._stop_step
 
     def save_and_exit(self, save: Callable[[], object]) -> NoReturn:
-        """Call ``save``, which may return its folder, and raise :class:`Preempted`. Collective."""
+        """Save a checkpoint by calling ``save``, then raise :class:`Preempted`. Collective.
+
+        If ``save`` returns the checkpoint's folder, the log names it.
+        """
         rank, number = self._cause or (self._rank, signal.SIGTERM)
         self._ending.set()
         try:
@@ -130,8 +140,8 @@ class Preemption:
         raise (Interrupted if number == signal.SIGINT else Preempted)(128 + number)
 
     def postpone_signal(self) -> None:
-        """Let a signal that came too late for this training stop the next one, after its first step."""
-        Preemption._postponed = self.signals.received
+        """Keep a stop signal that arrived as training ended, so that the next training stops after a step."""
+        StopSignalCoordinator._postponed = self.signals.received
 
     def close(self) -> None:
         """Restore the signal handlers and end the threads."""
@@ -146,15 +156,15 @@ class Preemption:
             self._ending.set()
             self._thread.join(_ANSWER_SECONDS)
 
-    def _run_thread(self, store: Any) -> None:
-        """Agree on the last step, then interrupt any exchange that is too slow to reach it in time."""
+    def _coordinate_stop(self, store: Any) -> None:
+        """Agree with all ranks on the step to stop at, then abort communication that delays it too long."""
         self._agree_on_last_step(store)
-        if self._stop_step != _NEVER and not self._ending.wait(_get_exchange_timeout()):
+        if self._stop_step != _NEVER and not self._ending.wait(_get_timeout_after_signal()):
             while not self._ending.wait(_POLL_SECONDS):
                 last_round.interrupt_waits(_WAIT_SECONDS)
 
     def _agree_on_last_step(self, store: Any) -> None:
-        """Wait for a signal on any rank, publish this rank's next step, and collect those of the others."""
+        """Wait for a stop signal on any rank, then agree through ``store`` on the step to stop at."""
         try:
             while not (self.closed or self.signals.received or store.check([self._key])):
                 self._wake.wait(_POLL_SECONDS)
@@ -177,7 +187,7 @@ class Preemption:
             self._decided.set()
 
     def _choose_last_step(self, text: bytes) -> bool:
-        """Set the last step from the ranks' answers; return False if some are still missing."""
+        """Set the step to stop at to the highest that a rank reports; return False if some have not yet."""
         answers = [tuple(map(int, answer.split(b","))) for answer in text.split()]
         steps = {rank: step for rank, step, _ in answers}
         if _NEVER not in steps.values():
@@ -191,16 +201,16 @@ class Preemption:
         return True
 
 
-class LoopPreemption:
+class LoopSignalHandler:
     """Handles stop signals in an Accelerate loop, from the first check until ``end_training()``."""
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
-        self._active: Preemption | None = None
-        protect_loader_workers()  # they start before the first check
+        self._active: StopSignalCoordinator | None = None
+        shield_loader_workers_from_signals()  # they start before the first check
 
     def check(self, save: str | os.PathLike[str] | Callable[[], object] | None) -> None:
-        """Save and exit if a signal arrived; implements ``DecentralizedPlugin.exit_if_preempted``."""
+        """Save a checkpoint and exit if a stop signal arrived; implements ``plugin.exit_if_preempted``."""
         accelerator = self._accelerator
         automatic = save is None and accelerator.project_configuration.automatic_checkpoint_naming
         if not (automatic or callable(save) or isinstance(save, str | os.PathLike)):
@@ -210,7 +220,7 @@ class LoopPreemption:
                 "call plugin.exit_if_preempted(folder)",
             )
         if self._active is None or self._active.closed:
-            self._active = Preemption()
+            self._active = StopSignalCoordinator()
             accelerator.end_training = partial(self._end_training, accelerator.end_training)
         # Gradients of an unfinished accumulation window are in no checkpoint.
         if accelerator.sync_gradients and self._active.should_stop():
@@ -219,7 +229,7 @@ class LoopPreemption:
     def make_save_function(
         self, save: str | os.PathLike[str] | Callable[[], object] | None
     ) -> Callable[[], object]:
-        """Return ``save`` if it is a function, else one that calls ``save_state`` with that folder."""
+        """Return a function that saves a checkpoint; ``save`` is one already, or a ``save_state`` folder."""
         return save if callable(save) else partial(self._accelerator.save_state, save)
 
     def _end_training(self, original: Callable[[], None]) -> None:

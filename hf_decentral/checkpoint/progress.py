@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 logger = logging.getLogger(__name__)
 
 
-class Progress:
-    """Counts the completed steps of a loop.
+class StepProgress:
+    """Counts the completed steps of a training loop, so that a checkpoint can resume at the next one.
 
     Attributes:
         seeds: the shuffling seed of each prepared loader, which the saved random states cannot recover.
@@ -37,7 +37,10 @@ class Progress:
         return loaded
 
     def count(self, steps: Iterable[int], optimizers: Iterable[Optimizer]) -> Iterator[int]:
-        """Yield the steps, counting each as complete at its optimizer update: a loop may save before it."""
+        """Yield ``steps``, and record each as complete as soon as one of ``optimizers`` has stepped.
+
+        A checkpoint that is saved later in the loop's body then resumes at the next step.
+        """
 
         def mark_done(*_: object) -> None:
             self._done = step + 1
@@ -55,6 +58,6 @@ class Progress:
         return {"steps": self._done, "seeds": dict(self.seeds)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the position; checkpoints of earlier releases have none, and start at 0."""
+        """Restore the step count and the loaders' seeds; checkpoints without a count start at step 0."""
         self._done = self._loaded = state.get("steps", 0)
         self.seeds.update(state.get("seeds", {}))

@@ -21,7 +21,7 @@ from hf_decentral.checkpoint.folder import (
     NO_MODEL_NOTE,
     REPLICAS,
     WORKER,
-    Saving,
+    CheckpointWriter,
     UnusableCheckpoint,
     compute_checksum,
     describe_load_failure,
@@ -45,18 +45,18 @@ command on all hosts with:
 """
 
 
-def mean_needs_network(handler: SyncHandler) -> bool:
+def averaging_needs_network(handler: SyncHandler) -> bool:
     """Return whether averaging the workers' weights requires sending the model over the network."""
     return bool(handler.handles) and handler.config.workers > 1
 
 
-def must_skip_mean(handler: SyncHandler) -> bool:
+def must_save_without_averaging(handler: SyncHandler) -> bool:
     """Return whether this is the final save after a signal, which has no time to average the weights."""
-    return stopping.is_saving() and mean_needs_network(handler)
+    return stopping.is_saving() and averaging_needs_network(handler)
 
 
-def describe_layout(model: nn.Module) -> State:
-    """Return which tensors are never averaged, and which part of each sharded one this process holds."""
+def describe_shard_layout(model: nn.Module) -> State:
+    """Return which of a model's tensors are never averaged, and which shards this process holds."""
     tensors = {name: t for name, t in model.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
     cuts = {
         name: [
@@ -70,8 +70,8 @@ def describe_layout(model: nn.Module) -> State:
     return {"private": [name for name, t in tensors.items() if is_worker_local(t)], "cuts": cuts}
 
 
-def gather_checksums(saving: Saving, handler: SyncHandler, process: int) -> dict[str, Any]:
-    """Return the manifest entry with the checksum of every worker's file. Collective."""
+def gather_checksums(saving: CheckpointWriter, handler: SyncHandler, process: int) -> dict[str, Any]:
+    """Gather the checksum of every worker's file, and return them as a manifest entry. Collective."""
     name, sums = WORKER.format(process), []
 
     def finish_files() -> None:
@@ -83,8 +83,8 @@ def gather_checksums(saving: Saving, handler: SyncHandler, process: int) -> dict
     return {REPLICAS: dict(handler.gather((name, sums[0])))}
 
 
-def read_mean(folder: Path, handler: SyncHandler, accelerator: Accelerator) -> list[State]:
-    """Return the mean of the saved workers for each model, as whole tensors on the CPU. Collective.
+def read_averaged_weights(folder: Path, handler: SyncHandler, accelerator: Accelerator) -> list[State]:
+    """Read all workers' saved weights, and return their average for each model, on the CPU. Collective.
 
     Each file must be on the disk of some process. Nothing is sent if every process sees them all.
 
@@ -107,10 +107,10 @@ def read_mean(folder: Path, handler: SyncHandler, accelerator: Accelerator) -> l
     own = [k for k in here if everywhere or readers[k] == accelerator.process_index]
 
     def add_files() -> list[_WeightSum]:
-        first = _read_verified(folder, manifest, min(here, default=0))
+        first = _read_verified_worker_state(folder, manifest, min(here, default=0))
         sums = [_WeightSum(*model, manifest) for model in zip(first["models"], first["layouts"], strict=True)]
         for k in own:
-            state = first if k == here[0] else _read_verified(folder, manifest, k)
+            state = first if k == here[0] else _read_verified_worker_state(folder, manifest, k)
             for total, values, layout in zip(sums, state["models"], state["layouts"], strict=True):
                 total.add(k, values, layout)
         return sums
@@ -122,15 +122,15 @@ def read_mean(folder: Path, handler: SyncHandler, accelerator: Accelerator) -> l
         ]
 
 
-def _read_verified(folder: Path, manifest: dict[str, Any], process: int) -> State:
+def _read_verified_worker_state(folder: Path, manifest: dict[str, Any], process: int) -> State:
     """Return the saved state of one process, after verifying its checksum."""
     path = folder / WORKER.format(process)
     if compute_checksum(path) != manifest[REPLICAS][path.name]:
         raise UnusableCheckpoint(f"{path.name} is damaged, or comes from another save")
-    return read_lazily(path)
+    return load_memory_mapped(path)
 
 
-def read_lazily(path: Path) -> State:
+def load_memory_mapped(path: Path) -> State:
     """Return the state in a worker's file, with its tensors memory-mapped."""
     import torch.distributed.tensor  # slow, and lets torch.load accept shards
 
@@ -167,7 +167,7 @@ class _WeightSum:
                     total += part.to(total.dtype)
 
     def compute_mean(self, reduce_on: torch.device | None) -> State:
-        """Return the mean. With ``reduce_on``, first all-reduce the sums on that device (collective)."""
+        """Return the averaged state dict; given a device ``reduce_on``, all-reduce the sums there first."""
         mean = dict(self._like)
         for name, (processes, parts) in self._terms.items():
             total = self._totals.pop(name)

@@ -21,8 +21,8 @@ _DUPLICATE_SECONDS = 0.25  # a terminal and a wrapper process may both deliver o
 _worker_loop = loader_worker._worker_loop
 
 
-def is_enabled() -> bool:
-    """Return False if the environment turns saving on a signal off."""
+def is_save_on_signal_enabled() -> bool:
+    """Return whether a stop signal saves a checkpoint; ``HF_DECENTRAL_SAVE_ON_SIGNAL=0`` turns that off."""
     return os.environ.get("HF_DECENTRAL_SAVE_ON_SIGNAL", "1").lower() not in ("0", "false", "no", "off")
 
 
@@ -34,7 +34,7 @@ def _has_default_handler(number: int) -> bool:
 
 
 class DeferredSignals:
-    """Record the first signal in ``received``, and end the process at a second Ctrl-C.
+    """A signal handler that records the first stop signal in ``received``; a second Ctrl-C exits at once.
 
     Signals that the script handles or ignores are left to it, unless they are listed in ``override``.
     """
@@ -48,7 +48,7 @@ class DeferredSignals:
         numbers = [
             number
             for number in SIGNALS
-            if number in override or (is_enabled() and _has_default_handler(number))
+            if number in override or (is_save_on_signal_enabled() and _has_default_handler(number))
         ]
         if not numbers or threading.current_thread() is not threading.main_thread():
             return
@@ -64,7 +64,7 @@ class DeferredSignals:
         os.register_at_fork(after_in_child=self.close)
 
     def __call__(self, number: int, frame: object) -> None:
-        """Handle a signal in the main thread."""
+        """Record signal ``number`` instead of exiting. Python calls this in the main thread."""
         if not self._previous:  # closed, and reinstalled by code that had replaced this handler
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
             signal.raise_signal(number)
@@ -93,7 +93,7 @@ class DeferredSignals:
                 os._exit(128 + signal.SIGINT)
 
     def close(self) -> None:
-        """Restore the previous handlers, unless the script has installed others since."""
+        """Restore the previous signal handlers, unless the script has installed others since."""
         if not self._previous:
             return
         for number, handler in self._previous.items():
@@ -109,16 +109,16 @@ class DeferredSignals:
         self._writer.close()
 
 
-def protect_loader_workers() -> None:
+def shield_loader_workers_from_signals() -> None:
     """Make data loader processes that start from now on obey only their parent's SIGTERM.
 
     Terminals, launchers and schedulers signal them too, and torch raises in the parent when one dies.
     """
-    if is_enabled():
-        loader_worker._worker_loop = _run_protected_worker
+    if is_save_on_signal_enabled():
+        loader_worker._worker_loop = _run_shielded_loader_worker
 
 
-def _run_protected_worker(*args: Any, **kwargs: Any) -> None:
+def _run_shielded_loader_worker(*args: Any, **kwargs: Any) -> None:
     """Run a data loader worker that ignores stop signals from all but its parent."""
     if hasattr(signal, "sigwaitinfo") and psutil.Process().num_threads() == 1:
         signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)

@@ -30,8 +30,11 @@ def get_models(accelerator: Accelerator) -> list[nn.Module]:
     return [accelerator.unwrap_model(m, keep_torch_compile=False) for m in accelerator._models]
 
 
-def build_fingerprint(accelerator: Accelerator) -> dict[str, str]:
-    """Return the shapes, dtypes and classes that a checkpoint must match, keyed by their description."""
+def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
+    """Return the tensor shapes, dtypes and object classes that a checkpoint must match to be loaded.
+
+    The keys are labels for error messages, such as ``"the optimizers"``.
+    """
     fingerprint = {"the number of models": str(len(accelerator._models))}
     for k, model in enumerate(get_models(accelerator)):
         for name, tensor in model.state_dict().items():
@@ -70,8 +73,8 @@ def list_frozen_keys(model: nn.Module, diverged: Iterable[torch.Tensor] = ()) ->
 def full_state_dict(model: nn.Module, wanted: bool, names: Collection[str] | None = None) -> State:
     """Return a model's ``state_dict()``, with shards gathered into full tensors on the CPU.
 
-    For a sharded model this is collective over its shard group, and the result is empty unless ``wanted``.
-    ``names`` selects a subset of the keys.
+    For a sharded model, all processes that hold its shards must call this, and those that pass
+    ``wanted=False`` get an empty dict. ``names`` selects a subset of the keys.
     """
     state: State = model.state_dict()
     if names is not None:
@@ -124,7 +127,7 @@ def load_replica_state(accelerator: Accelerator, handles: list[Gossip], state: S
 
 
 def _move_to_mesh(like: Any, state: State) -> State:
-    """Return the model and optimizer states with their shards placed on the device mesh of ``like``.
+    """Return saved model and optimizer states with their shards on the device mesh of tensor ``like``.
 
     The mesh depends on whether FSDP2 averages gradients between workers; each process's shard does not.
     """
@@ -142,15 +145,18 @@ def _move_to_mesh(like: Any, state: State) -> State:
 
 
 def load_loop_state(accelerator: Accelerator, state: State) -> None:
-    """Load what :func:`get_loop_state` returned; the random state last, since loading may draw from it."""
-    load_shared_state(accelerator, state)
+    """Restore the schedulers, gradient scaler, accumulation step, loaders and random number generators.
+
+    The generators come last, since loading the rest may draw from them.
+    """
+    load_scheduler_and_scaler_state(accelerator, state)
     for loader, values in zip(accelerator._dataloaders, state["loaders"], strict=False):
         _load_loader_state(loader, values)
     _load_random_state(accelerator, state["random"])
 
 
-def load_shared_state(accelerator: Accelerator, state: State) -> None:
-    """Load the part of the loop state that does not depend on the number of workers."""
+def load_scheduler_and_scaler_state(accelerator: Accelerator, state: State) -> None:
+    """Restore the schedulers, gradient scaler and accumulation step, which suit any number of workers."""
     for scheduler, values in zip(accelerator._schedulers, state["schedulers"], strict=True):
         scheduler.load_state_dict(values)
     if accelerator.scaler is not None and state["scaler"]:
@@ -176,7 +182,7 @@ def restart_from_weights(
 
 
 def load_full_weights(model: nn.Module, values: State) -> None:
-    """Load full weights from a file that stores tied ones once; raise KeyError if any are missing."""
+    """Load unsharded weights into a model; raise KeyError if one is missing and not tied to a given one."""
     own_values = model.state_dict()
     values = {name: _shard_like(own_values.get(name), value) for name, value in values.items()}
     missing, unexpected = model.load_state_dict(values, strict=False)
@@ -195,7 +201,7 @@ def load_partial_weights(model: nn.Module, values: State) -> None:
 
 
 def _shard_like(like: Any, value: torch.Tensor) -> torch.Tensor:
-    """Return ``value``, sharded in the same way as ``like``."""
+    """Return the tensor ``value``, sharded as the DTensor ``like`` is; unchanged for a plain tensor."""
     if not is_dtensor(like) or is_dtensor(value):
         return value
     from torch.distributed.tensor import distribute_tensor  # takes most of a second

@@ -27,16 +27,13 @@ from accelerate.utils import load as load_plain
 from safetensors.torch import load_file, save_file
 
 from hf_decentral.checkpoint import replicas, snapshot
-from hf_decentral.checkpoint.directory import (
-    ACCELERATE_PREFIX,
-    CheckpointDir,
-)
+from hf_decentral.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.disks import Gather, announce_disks
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
     REPLICAS,
     WORKER,
-    Saving,
+    CheckpointWriter,
     describe_load_failure,
     is_complete,
     lacks_mean,
@@ -45,7 +42,7 @@ from hf_decentral.checkpoint.folder import (
     run_on_all_ranks,
     verify_files,
 )
-from hf_decentral.checkpoint.progress import Progress
+from hf_decentral.checkpoint.progress import StepProgress
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.engine.handler import SyncHandler, describe_workers
 from hf_decentral.engine.parameters import all_finite
@@ -57,10 +54,10 @@ RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file
 logger = logging.getLogger(__name__)
 
 
-class CheckpointedRun(Protocol):
-    """The part of the plugin's interface that checkpoints use."""
+class CheckpointablePlugin(Protocol):
+    """The attributes and methods of ``DecentralizedPlugin`` that saving and loading checkpoints need."""
 
-    progress: Progress
+    progress: StepProgress
 
     @property
     def accelerator(self) -> Accelerator:
@@ -72,36 +69,36 @@ class CheckpointedRun(Protocol):
 
     @property
     def topology(self) -> str:
-        """The name of the topology."""
+        """The name of the communication topology, such as ``"ring"`` or ``"allreduce"``."""
 
     @property
     def averaging(self) -> str:
         """The name of the averaging method."""
 
     def accepts_topology(self, topology: str) -> bool:
-        """Return whether this run can resume a checkpoint that was saved with that topology."""
+        """Return whether this run can resume from a checkpoint that was saved with ``topology``."""
 
     def restore_choice(self, optimizers: Sequence[State], exact: bool) -> None:
-        """Restore what ``topology="auto"`` chose. Called before the optimizer states are loaded."""
+        """Restore the topology and averaging that ``"auto"`` chose, from the saved optimizer states."""
 
 
 # ---- shared with the Trainer ----
 
 
-def write_worker_file(plugin: CheckpointedRun, folder: Path, state: State) -> None:
-    """Write this worker's file: ``state`` and the handler's quantization residuals."""
+def write_worker_file(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
+    """Save ``state`` and the quantization residuals to this worker's file in the checkpoint ``folder``."""
     residuals = plugin.handler.state_dict()
     everything = state | {"owed": residuals} if residuals else state  # the key is part of the format
     torch.save(everything, folder / WORKER.format(plugin.accelerator.process_index))
 
 
-def read_worker_file(plugin: CheckpointedRun, folder: Path) -> State:
+def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     """Return the saved state that this worker resumes from, on the CPU."""
     state: State = load_plain(folder / WORKER.format(choose_source_rank(plugin, folder)), map_location="cpu")
     return state
 
 
-def choose_source_rank(plugin: CheckpointedRun, folder: Path) -> int:
+def choose_source_rank(plugin: CheckpointablePlugin, folder: Path) -> int:
     """Return the rank whose files to read: this one, or the first on this disk if the world size changed."""
     manifest = read_manifest(folder)
     if has_same_world_size(plugin, manifest):
@@ -109,27 +106,30 @@ def choose_source_rank(plugin: CheckpointedRun, folder: Path) -> int:
     return min(list_saved_ranks(folder), default=0)
 
 
-def has_same_world_size(plugin: CheckpointedRun, manifest: dict[str, Any]) -> bool:
+def has_same_world_size(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
     """Return whether a checkpoint was saved with this run's numbers of workers and processes."""
-    return _get_saved_size(manifest) == (plugin.handler.config.workers, plugin.accelerator.num_processes)
+    return _get_saved_world_size(manifest) == (
+        plugin.handler.config.workers,
+        plugin.accelerator.num_processes,
+    )
 
 
-def resumes_exactly(plugin: CheckpointedRun, manifest: dict[str, Any]) -> bool:
-    """Return whether every worker resumes exactly, from its own file."""
+def can_resume_exactly(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
+    """Return whether each worker can resume its own saved state from the checkpoint with this manifest."""
     return has_same_world_size(plugin, manifest) and (
         REPLICAS not in manifest or plugin.handler.replicas_differ
     )
 
 
-def _get_saved_size(manifest: dict[str, Any]) -> tuple[int, int]:
+def _get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
     """Return the numbers of workers and of processes that saved a checkpoint."""
     workers = manifest.get("workers", 0)
     return workers, manifest.get("processes", workers)
 
 
-def _replicas_interchangeable(plugin: CheckpointedRun, manifest: dict[str, Any]) -> bool:
+def _are_replicas_interchangeable(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
     """Return whether any worker can resume from any other's file, as under unsharded All-Reduce."""
-    workers, processes = _get_saved_size(manifest)
+    workers, processes = _get_saved_world_size(manifest)
     return _has_identical_replicas(plugin.handler) and workers == processes and REPLICAS not in manifest
 
 
@@ -139,19 +139,21 @@ def _has_identical_replicas(handler: SyncHandler) -> bool:
 
 
 def list_saved_ranks(folder: Path) -> list[int]:
-    """Return the ranks whose worker files are in this folder; none if it holds only the consensus."""
+    """Return the ranks that have a state file in this checkpoint; none if it has only averaged weights."""
     manifest = read_manifest(folder)
-    return [k for k in range(_get_saved_size(manifest)[1]) if WORKER.format(k) in manifest.get("files", {})]
+    return [
+        k for k in range(_get_saved_world_size(manifest)[1]) if WORKER.format(k) in manifest.get("files", {})
+    ]
 
 
-def check_files(plugin: CheckpointedRun, folder: Path) -> None:
+def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     """Raise UnusableCheckpoint if a file that this worker needs is missing or damaged."""
     worker = choose_source_rank(plugin, folder)
     own = (WORKER.format(worker), _CUSTOM.format(worker), RESIDUALS.format(worker))
     verify_files(folder, own, first=plugin.accelerator.is_local_main_process)
 
 
-def warn_if_drifted(plugin: CheckpointedRun, where: str) -> None:
+def warn_if_replicas_differ(plugin: CheckpointablePlugin, where: str) -> None:
     """Warn on rank 0 if replicas that should be equal differ; ``where`` opens the message. Collective."""
     if (drifted := plugin.handler.find_drifted_processes()) and plugin.accelerator.is_main_process:
         logger.warning(
@@ -161,8 +163,8 @@ def warn_if_drifted(plugin: CheckpointedRun, where: str) -> None:
         )  # fmt: skip
 
 
-def build_manifest(plugin: CheckpointedRun, folder: Path, gather: Gather) -> dict[str, Any]:
-    """Return the manifest's description of the run; warn of non-finite or drifted weights. Collective."""
+def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -> dict[str, Any]:
+    """Return a checkpoint's run metadata; warn if weights are not finite or wrongly differ. Collective."""
     models = snapshot.get_models(plugin.accelerator)
     own = all_finite([p for model in models for p in model.parameters() if p.requires_grad])
     broken = [worker for worker, finite in enumerate(gather(own)) if not finite]
@@ -171,7 +173,7 @@ def build_manifest(plugin: CheckpointedRun, folder: Path, gather: Gather) -> dic
             "%s holds weights that are not finite, of workers %s; the last finite checkpoint is kept "
             "regardless of the limit", folder, broken,
         )  # fmt: skip
-    warn_if_drifted(plugin, str(folder))
+    warn_if_replicas_differ(plugin, str(folder))
     return {
         "version": 1,
         "workers": plugin.handler.config.workers,
@@ -182,8 +184,8 @@ def build_manifest(plugin: CheckpointedRun, folder: Path, gather: Gather) -> dic
     }
 
 
-def restore_workers(
-    plugin: CheckpointedRun, folder: Path, read: Callable[[], State], load: Callable[[State, bool], None]
+def restore_worker_states(
+    plugin: CheckpointablePlugin, folder: Path, read: Callable[[], State], load: Callable[[State, bool], None]
 ) -> None:
     """Load every worker's saved state; warn if the run cannot resume exactly. Collective.
 
@@ -196,30 +198,30 @@ def restore_workers(
     """
     state = run_on_all_ranks(plugin.handler.gather, read, describe_load_failure(folder))
     manifest = read_manifest(folder)
-    check_same_save(plugin, folder, manifest.get("token"))
-    exact = resumes_exactly(plugin, manifest)
+    check_same_checkpoint(plugin, folder, manifest.get("token"))
+    exact = can_resume_exactly(plugin, manifest)
     plugin.restore_choice(state["optimizers"], exact)
 
     def load_on_rank() -> None:
         load(state, exact)
         plugin.handler.load_state_dict(state.get("owed", ()) if exact else ())
 
-    run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partial_load(folder))
+    run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partial_load_failure(folder))
     if not exact and plugin.accelerator.is_main_process:
         logger.warning(
             "%s was written by %s and is loaded by %s: every worker starts from %s; %s are reset",
             folder,
-            describe_workers(*_get_saved_size(manifest)),
+            describe_workers(*_get_saved_world_size(manifest)),
             describe_workers(plugin.handler.config.workers, plugin.accelerator.num_processes),
             "the saved moments"
-            if _replicas_interchangeable(plugin, manifest)
+            if _are_replicas_interchangeable(plugin, manifest)
             else "the consensus with new moments",
             "loaders and random numbers" if "loaders" in state else "random numbers",
         )
 
 
-def describe_partial_load(folder: Path) -> tuple[str, str, str]:
-    """Return the three parts of the error for a checkpoint that failed midway through loading."""
+def describe_partial_load_failure(folder: Path) -> tuple[str, str, str]:
+    """Return the problem, expectation and advice of the error for a checkpoint that loaded only partly."""
     return (
         f"the checkpoint {folder} was read, but not all of it fits this run",
         "the same model, optimizers, schedulers and registered objects as in the run that saved it",
@@ -227,8 +229,8 @@ def describe_partial_load(folder: Path) -> tuple[str, str, str]:
     )
 
 
-def check_same_save(plugin: CheckpointedRun, folder: Path, token: str | None) -> None:
-    """Raise unless all workers found the same save, and so resume from the same step. Collective."""
+def check_same_checkpoint(plugin: CheckpointablePlugin, folder: Path, token: str | None) -> None:
+    """Raise unless all workers see the same checkpoint, as told by its random ID ``token``. Collective."""
     workers: dict[tuple[str, str], list[str]] = {}
     for worker, save in enumerate(plugin.handler.gather((str(folder), token or "unnamed"))):
         workers.setdefault(save, []).append(str(worker))
@@ -249,61 +251,65 @@ def check_same_save(plugin: CheckpointedRun, folder: Path, token: str | None) ->
 
 
 def save_state(
-    plugin: CheckpointedRun,
+    plugin: CheckpointablePlugin,
     output_dir: str | os.PathLike[str] | None = None,
     safe_serialization: bool = True,
 ) -> Path:
-    """Write every worker's state, and the consensus, into a folder. Collective.
+    """Save a checkpoint with every worker's state and the average of their weights. Collective.
 
     The folder is written under another name and then renamed, so a failure leaves an earlier checkpoint of
-    that name intact. Inside ``exit_if_preempted``, gossiping workers skip the consensus.
+    that name intact. Inside ``exit_if_preempted``, gossiping workers skip the average.
 
     Args:
         output_dir: the folder; with automatic checkpoint naming, the next numbered one is taken instead.
-        safe_serialization: save the consensus as safetensors, else as ``pytorch_model.bin``.
+        safe_serialization: save the averaged weights as safetensors, else as ``pytorch_model.bin``.
 
     Raises:
         CheckpointError: on every worker, if one could not write its part.
     """
     accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
     if project.automatic_checkpoint_naming:
-        last = max(_get_directory(plugin).list_all(), default=-1)
+        last = max(_get_checkpoint_dir(plugin).list_all(), default=-1)
         project.iteration = max(plugin.handler.gather(max(project.iteration, last + 1)))
-        target = _get_directory(plugin).get_path(project.iteration)
+        target = _get_checkpoint_dir(plugin).get_path(project.iteration)
     else:
         target = _require_folder(output_dir)
-    saving = Saving(target, accelerator.process_index, plugin.handler.gather)
+    saving = CheckpointWriter(target, accelerator.process_index, plugin.handler.gather)
     saving.open()
     if accelerator.is_main_process:
         announce_disks(str(target.parent), saving.disks)
-    metadata = _write_files(plugin, saving, safe_serialization)
-    metadata["fingerprint"] = snapshot.build_fingerprint(accelerator)
+    metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
+    metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
     saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)
     if project.automatic_checkpoint_naming and saving.is_writer:
-        _get_directory(plugin).rotate(project.total_limit)
+        _get_checkpoint_dir(plugin).rotate(project.total_limit)
     project.iteration += 1
     return target
 
 
-def _write_files(plugin: CheckpointedRun, saving: Saving, safe: bool) -> dict[str, Any]:
+def _write_checkpoint_files(
+    plugin: CheckpointablePlugin, saving: CheckpointWriter, safe: bool
+) -> dict[str, Any]:
     """Write all files of a checkpoint, and return extra entries for its manifest. Collective."""
     accelerator = plugin.accelerator
-    if replicas.must_skip_mean(plugin.handler):
+    if replicas.must_save_without_averaging(plugin.handler):
         if accelerator._save_model_state_pre_hook:
-            saving.run_on_all_ranks(lambda: _run_hooks(accelerator, saving.path / _HOOKS, saving.is_writer))
-        layouts = [replicas.describe_layout(model) for model in snapshot.get_models(accelerator)]
+            saving.run_on_all_ranks(
+                lambda: _run_save_hooks(accelerator, saving.path / _HOOKS, saving.is_writer)
+            )
+        layouts = [replicas.describe_shard_layout(model) for model in snapshot.get_models(accelerator)]
         saving.run_on_all_ranks(lambda: _write_worker_state(plugin, saving, {"layouts": layouts}))
         return replicas.gather_checksums(saving, plugin.handler, accelerator.process_index)
     with ExitStack() as stack:
         for model in accelerator._models:
             if plugin.handler.exchanges(model):
                 stack.enter_context(plugin.handler.averaged(model))
-        saving.run_on_all_ranks(lambda: _write_mean(plugin, saving, safe))
+        saving.run_on_all_ranks(lambda: _write_averaged_weights(plugin, saving, safe))
     saving.run_on_all_ranks(lambda: _write_worker_state(plugin, saving, {}))
     return {}
 
 
-def _run_hooks(accelerator: Accelerator, folder: Path, is_writer: bool) -> list[State]:
+def _run_save_hooks(accelerator: Accelerator, folder: Path, is_writer: bool) -> list[State]:
     """Run Accelerate's save hooks, and return the weights that remain to be written."""
     weights = [snapshot.full_state_dict(model, is_writer) for model in snapshot.get_models(accelerator)]
     folder.mkdir(exist_ok=True)
@@ -312,20 +318,20 @@ def _run_hooks(accelerator: Accelerator, folder: Path, is_writer: bool) -> list[
     return weights
 
 
-def _write_mean(plugin: CheckpointedRun, saving: Saving, safe: bool) -> None:
+def _write_averaged_weights(plugin: CheckpointablePlugin, saving: CheckpointWriter, safe: bool) -> None:
     """Write the models' current weights, which the caller has averaged, once per disk."""
-    weights = _run_hooks(plugin.accelerator, saving.path, saving.is_writer)
+    weights = _run_save_hooks(plugin.accelerator, saving.path, saving.is_writer)
     if saving.is_writer:
         for k, state in enumerate(weights):
-            path = saving.path / _get_weights_name(k, safe)
+            path = saving.path / _get_weights_filename(k, safe)
             if safe:
                 save_file(_drop_tied_duplicates(state), path, metadata={"format": "pt"})
             else:
                 torch.save(state, path)
 
 
-def _write_worker_state(plugin: CheckpointedRun, saving: Saving, extra: State) -> None:
-    """Write this worker's state and registered objects."""
+def _write_worker_state(plugin: CheckpointablePlugin, saving: CheckpointWriter, extra: State) -> None:
+    """Write this worker's training state, and the objects passed to ``register_for_checkpointing``."""
     accelerator = plugin.accelerator
     state = snapshot.get_loop_state(accelerator) | {"progress": plugin.progress.state_dict()} | extra
     if saving.is_writer or not _has_identical_replicas(plugin.handler):
@@ -336,8 +342,8 @@ def _write_worker_state(plugin: CheckpointedRun, saving: Saving, extra: State) -
         torch.save(custom, saving.path / _CUSTOM.format(accelerator.process_index))
 
 
-def _get_weights_name(model: int, safe: bool) -> str:
-    """Return the file name that ``load_checkpoint_in_model`` and ``from_pretrained`` expect."""
+def _get_weights_filename(model: int, safe: bool) -> str:
+    """Return the name of the weights file of model number ``model``, as ``from_pretrained`` expects it."""
     name = "model{}.safetensors" if safe else "pytorch_model{}.bin"
     return name.format(f"_{model}" if model else "")
 
@@ -357,13 +363,13 @@ def _drop_tied_duplicates(state: State) -> dict[str, torch.Tensor]:
 
 
 def load_state(
-    plugin: CheckpointedRun, input_dir: str | os.PathLike[str] | None = None, **load_model_kwargs: Any
+    plugin: CheckpointablePlugin, input_dir: str | os.PathLike[str] | None = None, **load_model_kwargs: Any
 ) -> None:
     """Resume exactly where :func:`save_state` was called. Collective.
 
-    If the number of workers changed, all start from the consensus with a fresh optimizer state (under
-    All-Reduce, with the saved one), and a warning is logged. From a checkpoint of stock Accelerate, all
-    workers load its single replica.
+    If the number of workers changed, all start from the averaged weights with a fresh optimizer state
+    (under All-Reduce, with the saved one), and a warning is logged. From a checkpoint of stock Accelerate,
+    all workers load its single replica.
 
     Args:
         input_dir: the folder. None loads the latest numbered one that every worker has.
@@ -374,60 +380,58 @@ def load_state(
     """
     accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
     if input_dir is None and project.automatic_checkpoint_naming:
-        directory = _get_directory(plugin)
+        directory = _get_checkpoint_dir(plugin)
         directory.recover(accelerator.process_index, plugin.handler.gather)
         latest = directory.find_latest_on_all_ranks(
-            plugin.handler.gather, lambda f: is_complete(f) or _is_stock(f)
+            plugin.handler.gather, lambda f: is_complete(f) or _is_accelerate_checkpoint(f)
         )
         # Without one, loading the newest folder reports what it lacks.
         folder = latest or directory.get_path(max(directory.list_all(), default=0))
     else:
         folder = _require_folder(input_dir)
-    saving = Saving(folder, accelerator.process_index, plugin.handler.gather)
+    saving = CheckpointWriter(folder, accelerator.process_index, plugin.handler.gather)
     first = accelerator.is_local_main_process and folder.parent.is_dir()
     run_on_all_ranks(
         plugin.handler.gather, lambda: saving.recover() if first else None, describe_load_failure(folder)
     )
-    if all(plugin.handler.gather(_is_stock(folder))):
-        return _load_stock(plugin, folder, load_model_kwargs)
+    if all(plugin.handler.gather(_is_accelerate_checkpoint(folder))):
+        return _load_accelerate_checkpoint(plugin, folder, load_model_kwargs)
     mean = None
-    if all(
-        plugin.handler.gather(lacks_mean(folder) and not has_same_world_size(plugin, read_manifest(folder)))
-    ):
-        check_same_save(plugin, folder, read_manifest(folder).get("token"))
-        mean = replicas.read_mean(folder, plugin.handler, accelerator)
-    restore_workers(
-        plugin, folder, lambda: _read_state(plugin, folder, mean), partial(_apply_state, plugin, folder)
-    )
-    number = _get_directory(plugin).parse_number(folder) if project.automatic_checkpoint_naming else None
+    needs_mean = lacks_mean(folder) and not has_same_world_size(plugin, read_manifest(folder))
+    if all(plugin.handler.gather(needs_mean)):
+        check_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
+        mean = replicas.read_averaged_weights(folder, plugin.handler, accelerator)
+    read = partial(_read_worker_state, plugin, folder, mean)
+    restore_worker_states(plugin, folder, read, partial(_load_worker_state, plugin, folder))
+    number = _get_checkpoint_dir(plugin).parse_number(folder) if project.automatic_checkpoint_naming else None
     if number is not None:
         project.iteration = number + 1
 
 
-def _is_stock(folder: Path) -> bool:
+def _is_accelerate_checkpoint(folder: Path) -> bool:
     """Return whether stock Accelerate wrote this checkpoint."""
     return not (folder / MANIFEST).exists() and any(folder.glob("random_states_*.pkl"))
 
 
-def _load_stock(plugin: CheckpointedRun, folder: Path, options: dict[str, Any]) -> None:
+def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, options: dict[str, Any]) -> None:
     """Load a checkpoint of stock Accelerate on every worker. Collective."""
     if plugin.accelerator.is_local_main_process:
         logger.warning("The checkpoint holds a single replica; all workers continue from it.")
     load = partial(Accelerator.load_state, plugin.accelerator, str(folder), **options)
-    run_on_all_ranks(plugin.handler.gather, load, describe_partial_load(folder))
+    run_on_all_ranks(plugin.handler.gather, load, describe_partial_load_failure(folder))
     plugin.progress.load_state_dict({})
     plugin.handler.load_state_dict(())
     for handle in plugin.handler.handles:
         handle.average_parameters()  # resets the averaging method's state, which belonged to one worker
 
 
-def _read_state(plugin: CheckpointedRun, folder: Path, mean: list[State] | None) -> State:
+def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean: list[State] | None) -> State:
     """Return this worker's saved state on the CPU, after checking that it matches the run."""
     accelerator, manifest = plugin.accelerator, read_manifest(folder)
-    check_files(plugin, folder)
+    verify_worker_files(plugin, folder)
     if not plugin.accepts_topology(str(manifest.get("topology"))):
         raise make_mismatch_error("the topology", repr(manifest.get("topology")), repr(plugin.topology))
-    saved, expected = manifest.get("fingerprint", {}), snapshot.build_fingerprint(accelerator)
+    saved, expected = manifest.get("fingerprint", {}), snapshot.build_compatibility_fingerprint(accelerator)
     for what in (*expected, *saved):
         if saved.get(what) != expected.get(what):
             raise make_mismatch_error(what, saved.get(what, "not there"), expected.get(what, "not there"))
@@ -439,12 +443,12 @@ def _read_state(plugin: CheckpointedRun, folder: Path, mean: list[State] | None)
         state |= {name: first[name] for name in ("models", "optimizers")}
     if mean is not None:
         state["weights"] = mean
-    elif not has_same_world_size(plugin, manifest) and not _replicas_interchangeable(plugin, manifest):
-        paths = [folder / _get_weights_name(k, True) for k in range(len(accelerator._models))]
+    elif not has_same_world_size(plugin, manifest) and not _are_replicas_interchangeable(plugin, manifest):
+        paths = [folder / _get_weights_filename(k, True) for k in range(len(accelerator._models))]
         state["weights"] = [
             load_file(path)
             if path.is_file()
-            else load_plain(folder / _get_weights_name(k, False), map_location="cpu")
+            else load_plain(folder / _get_weights_filename(k, False), map_location="cpu")
             for k, path in enumerate(paths)
         ]
     if accelerator._custom_objects:
@@ -454,7 +458,7 @@ def _read_state(plugin: CheckpointedRun, folder: Path, mean: list[State] | None)
     return state
 
 
-def _apply_state(plugin: CheckpointedRun, folder: Path, state: State, exact: bool) -> None:
+def _load_worker_state(plugin: CheckpointablePlugin, folder: Path, state: State, exact: bool) -> None:
     """Run the load hooks, then load ``state`` into the Accelerator's objects."""
     accelerator = plugin.accelerator
     for hook in accelerator._load_model_state_pre_hook.values():
@@ -465,11 +469,11 @@ def _apply_state(plugin: CheckpointedRun, folder: Path, state: State, exact: boo
         snapshot.load_replica_state(accelerator, plugin.handler.handles, state)
     for registered, values in zip(accelerator._custom_objects, state.get("custom", ()), strict=True):
         registered.load_state_dict(values)
-    (snapshot.load_loop_state if exact else snapshot.load_shared_state)(accelerator, state)
+    (snapshot.load_loop_state if exact else snapshot.load_scheduler_and_scaler_state)(accelerator, state)
     plugin.progress.load_state_dict(state.get("progress", {}))
 
 
-def _get_directory(plugin: CheckpointedRun) -> CheckpointDir:
+def _get_checkpoint_dir(plugin: CheckpointablePlugin) -> CheckpointDir:
     """Return the directory that Accelerate's automatic checkpoint naming uses."""
     return CheckpointDir(Path(plugin.accelerator.project_dir).absolute(), ACCELERATE_PREFIX)
 

@@ -52,7 +52,7 @@ def parse_names(flag: str, text: str, known: Sequence[str]) -> list[str]:
 
 
 def parse_worker_values(flag: str, text: str | None, example: str) -> dict[int, float]:
-    """Parse ``3=2.0,5=4`` into a value for each listed worker; None gives an empty dict."""
+    """Parse ``WORKER=NUMBER`` pairs such as ``3=2.0,5=4`` into a dict; None gives an empty dict."""
 
     def parse(part: str) -> tuple[int, float]:
         worker, _, number = part.partition("=")
@@ -76,7 +76,7 @@ def check_name(kind: str, name: str | None, known: Iterable[str]) -> None:
 
 
 def check_minimums(command: object, **minimums: int) -> None:
-    """Raise SettingsError if a field of ``command`` is below the minimum given under its name."""
+    """Raise SettingsError if a field of ``command`` is below its minimum, passed as ``field=minimum``."""
     for name, smallest in minimums.items():
         value = getattr(command, name)
         if value is not None and value < smallest:

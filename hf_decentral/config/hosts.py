@@ -11,7 +11,7 @@ _EXPECTED = "the number of hosts, or the workers of each as in '4,4,2'"
 
 
 def parse_hosts(given: str | int | Sequence[int]) -> int | tuple[int, ...]:
-    """Return the number of hosts for ``"4"``, and the workers of each host for ``"4,4,2"``."""
+    """Parse the ``hosts`` setting: ``"4"`` is a number of hosts, ``"4,4,2"`` the workers on each host."""
     try:
         parts = str(given).split(",") if isinstance(given, str | int) else list(given)
         counts = tuple(int(str(part).removesuffix(".0")) for part in parts)
@@ -23,9 +23,9 @@ def parse_hosts(given: str | int | Sequence[int]) -> int | tuple[int, ...]:
 
 
 def assign_hosts(hosts: str | int | Sequence[int], workers: int) -> tuple[int, ...]:
-    """Return the host of each worker: ``(0, 0, 0, 0, 1, 1)`` for ``"4,2"``.
+    """Return each worker's host index for a ``hosts`` setting: ``(0, 0, 0, 0, 1, 1)`` for ``"4,2"``.
 
-    A number of hosts shares the workers out in their order, as evenly as possible.
+    A single number is a number of hosts, which get consecutive workers, as evenly as possible.
     """
     counts = parse_hosts(hosts)
     if isinstance(counts, int):
@@ -41,10 +41,10 @@ def assign_hosts(hosts: str | int | Sequence[int], workers: int) -> tuple[int, .
 
 
 def assign_training_hosts(hosts: int | Sequence[int] | None, workers: int) -> tuple[int, ...] | None:
-    """Return the host of each worker in training, or None if the hosts are to be detected.
+    """Return each worker's host index for a training run, or None if the hosts are to be detected.
 
-    This is the one exception to :func:`assign_hosts`: released training scripts give the size of their only
-    host as ``hosts=N``.
+    Unlike :func:`assign_hosts`, this accepts ``hosts=N`` as the size of the only host, as scripts for earlier
+    releases give it.
     """
     if hosts == workers > 1:
         warn_once(

@@ -54,15 +54,19 @@ def read_settings(path: Path, named_by: str, names: Sequence[str], *, plain: boo
     if plain and not entries and not _ACCELERATE_KEYS & content.keys():
         prefix, entries = "", content
     else:
-        _check_other_keys(path, content, names)
+        _check_for_misspelt_keys(path, content, names)
     known = [prefix + name for name in names]
     for key in entries:
         if key not in known:
             raise unknown_name(f"setting in {path}:", key, known)
-    return {key.removeprefix(prefix): value for key, value in entries.items() if _is_set(path, key, value)}
+    return {
+        key.removeprefix(prefix): value
+        for key, value in entries.items()
+        if _has_usable_value(path, key, value)
+    }
 
 
-def _is_set(path: Path, key: str, value: Any) -> bool:
+def _has_usable_value(path: Path, key: str, value: Any) -> bool:
     if value is None or value == "":
         warn_once(f"{key} in {path} has no value and is ignored.")
         return False
@@ -80,15 +84,18 @@ def _is_set(path: Path, key: str, value: Any) -> bool:
 
 
 def _iterate_keys(content: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield each key with its section, which is empty at the top level."""
+    """Yield ``(section, key)`` for each key of a launch file; the section is empty at the top level."""
     for key, value in content.items():
         yield "", str(key)
         if isinstance(value, dict):
             yield from ((str(key), str(inner)) for inner in value)
 
 
-def _check_other_keys(path: Path, content: dict[str, Any], names: Sequence[str]) -> None:
-    """Check the keys that this package does not read: Accelerate accepts anything inside a section."""
+def _check_for_misspelt_keys(path: Path, content: dict[str, Any], names: Sequence[str]) -> None:
+    """Raise if a key of a launch file looks like a misspelt or misplaced setting of this package.
+
+    Accelerate accepts any key inside a section, so such a setting would be silently ignored.
+    """
     for section, key in _iterate_keys(content):
         is_read = section in ("", _SECTION)
         if is_read and key.startswith(PREFIX):

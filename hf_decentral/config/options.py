@@ -7,5 +7,5 @@ from typing import Any
 
 
 def option(text: str, default: Any = None, *, kw_only: Any = MISSING, **metadata: Any) -> Any:
-    """Return a dataclass field whose help is ``text``; the parser of the flags reads ``metadata``."""
+    """Return a dataclass field for a command-line flag, with the help ``text`` and further ``metadata``."""
     return field(default=default, kw_only=kw_only, metadata={"help": text, **metadata})

@@ -18,20 +18,22 @@ from hf_decentral.network import LIGHTHOUSE_COMM_TIMEOUT, split_address
 
 
 def reconcile_settings(values: dict[str, Any], sources: dict[str, str], ranks: Mapping[str, int]) -> None:
-    """Update the values and their sources in place, or raise a SettingsError.
+    """Adjust settings that depend on each other, in place; raise SettingsError if they conflict.
 
     Args:
-        ranks: of each setting's source; 0 is the strongest.
+        values: each setting's value, by name.
+        sources: where each value came from, such as the environment or a file.
+        ranks: the precedence of each setting's source; 0 is the highest.
     """
     _apply_algorithm(values, sources, ranks)
     _reconcile_hosts(values, ranks)
-    _reconcile_auto(values, ranks)
+    _reconcile_auto_topology(values, ranks)
     _reconcile_averaging(values, sources, ranks)
     _reconcile_lighthouse(values, sources)
 
 
 def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Mapping[str, int]) -> None:
-    """Replace defaults and weaker settings by those of a named algorithm."""
+    """Apply the settings that ``algorithm`` implies, except those given with equal or higher precedence."""
     name, own = values["algorithm"], ranks["algorithm"]
     if name is None:
         if values["period"] is not None:
@@ -86,7 +88,7 @@ def _reconcile_hosts(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
         )
 
 
-def _reconcile_auto(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
+def _reconcile_auto_topology(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
     if values["write_cluster"] is not None:
         if not is_auto(values["topology"]):
             raise SettingsError(
@@ -117,11 +119,11 @@ def _reconcile_averaging(values: dict[str, Any], sources: dict[str, str], ranks:
     if Strategy.parse(values["topology"], values["averaging"]).gradient_format is not None:
         check_for_all_reduce(values["averaging"])
     elif values["averaging"] in GRADIENT_ONLY:
-        _require_all_reduce(values, sources)
+        _switch_to_all_reduce_or_raise(values, sources)
 
 
-def _require_all_reduce(values: dict[str, Any], sources: dict[str, str]) -> None:
-    """Choose All-Reduce for a format that gossip lacks, or refuse a run that asks for gossip."""
+def _switch_to_all_reduce_or_raise(values: dict[str, Any], sources: dict[str, str]) -> None:
+    """Switch to All-Reduce, which the chosen ``averaging`` needs; raise if the user asked for gossip."""
     averaging, name = values["averaging"], values["topology"]
     for setting in ("algorithm", "write_cluster"):
         if values[setting] is not None:
@@ -133,7 +135,10 @@ def _require_all_reduce(values: dict[str, Any], sources: dict[str, str]) -> None
 
 
 def _reconcile_lighthouse(values: dict[str, Any], sources: dict[str, str]) -> None:
-    """Require slot and slots, and shorten the deadline, since the others wait that long for a silent host."""
+    """Check that ``lighthouse``, ``slot`` and ``slots`` are given together, for fault-tolerant training.
+
+    Also shorten the default ``comm_timeout``, since the other hosts wait that long for a failed one.
+    """
     needed = ("lighthouse", "slot", "slots")
     if not (given := [name for name in (*needed, "join_timeout") if values[name] is not None]):
         return

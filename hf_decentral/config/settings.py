@@ -1,5 +1,6 @@
-"""Declare the settings of a run. A new one takes a field in :class:`Settings` and a key in :class:`Given`.
+"""Declare the settings of a run.
 
+A new one takes a field in :class:`Settings` and a key in :class:`Given`.
 The plugin's arguments, the environment, launch files, and the flags of the Trainer and the scripts follow.
 """
 
@@ -15,12 +16,12 @@ from hf_decentral.config.hosts import parse_hosts
 from hf_decentral.config.options import option
 from hf_decentral.config.strategy import Strategy
 from hf_decentral.config.values import (
-    one_of,
+    make_choice_parser,
+    make_integer_parser,
+    make_positive_float_parser,
     parse_averaging,
     parse_text,
     parse_topology,
-    positive_number,
-    whole_number,
 )
 from hf_decentral.engine import Order
 from hf_decentral.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 
 
 def import_algorithms() -> Any:
-    """Return the module with the table of algorithms. Only a run that names one loads it."""
+    """Import and return the module that defines the named algorithms; most runs do not need it."""
     from hf_decentral.optimizers import algorithms
 
     return algorithms
@@ -55,12 +56,12 @@ class Settings:
     accum: int = option(
         "Optimizer steps over which accumadam(w) accumulates gradients before it updates its moments.",
         4,
-        parse=whole_number("steps"),
+        parse=make_integer_parser("steps"),
     )
     horizon: str = option(
         "What the betas of accumadam(w) count: windows (as published) or steps.",
         "windows",
-        parse=one_of(lambda: HORIZONS),
+        parse=make_choice_parser(lambda: HORIZONS),
     )
     averaging: str = option(
         f"What is sent. All-Reduce takes {', '.join(FORMATS)}; gossip takes those down to 4 bits, and "
@@ -72,12 +73,12 @@ class Settings:
         "When gossip averages: awc (during the next gradient), atc (after the step) or cta (before the "
         "gradient).",
         Order.AWC.value,
-        parse=one_of(lambda: [order.value for order in Order]),
+        parse=make_choice_parser(lambda: [order.value for order in Order]),
     )
     comm_timeout: float = option(
         f"Seconds to wait for another worker. With a lighthouse the default is {LIGHTHOUSE_COMM_TIMEOUT:g}.",
         COMM_TIMEOUT,
-        parse=positive_number("seconds"),
+        parse=make_positive_float_parser("seconds"),
     )
     hosts: int | tuple[int, ...] | None = option(
         "Number of hosts, or the workers of each, as 4,4,2. Default: detected.",
@@ -85,21 +86,25 @@ class Settings:
         flag_type=str,
     )
     workers_per_host: int | None = option(
-        "Workers on each host, beside the number of hosts.", parse=whole_number("workers")
+        "Workers on each host, beside the number of hosts.", parse=make_integer_parser("workers")
     )
     bucket_mb: float = option(
-        "Megabytes of parameters that are exchanged as one bucket.", 4.0, parse=positive_number("megabytes")
+        "Megabytes of parameters that are exchanged as one bucket.",
+        4.0,
+        parse=make_positive_float_parser("megabytes"),
     )
     algorithm: str | None = option(
         "An algorithm from the literature, such as slowmo, diloco or choco; see `hf-decentral algorithms`. "
         "It chooses the settings and the optimizer that are not given.",
-        parse=one_of(lambda: import_algorithms().names()),
+        parse=make_choice_parser(lambda: import_algorithms().names()),
     )
     period: int | None = option(
-        "Steps from one round of the algorithm to the next. Default: its own.", parse=whole_number("steps")
+        "Steps from one round of the algorithm to the next. Default: its own.",
+        parse=make_integer_parser("steps"),
     )
     delay: int | None = option(
-        "Local steps that an exchange may take. Default: that of the order.", parse=whole_number("steps")
+        "Local steps that an exchange may take. Default: that of the order.",
+        parse=make_integer_parser("steps"),
     )
     cluster: str | None = option(
         "File of `hf-decentral calibrate`, from which the topology auto chooses without measuring.",
@@ -114,31 +119,31 @@ class Settings:
         "HOST:PORT of `hf-decentral lighthouse`, with which training survives lost hosts.", parse=parse_text
     )
     slot: int | None = option(
-        "With a lighthouse, the number of this host, from 0.", parse=whole_number("", 0)
+        "With a lighthouse, the number of this host, from 0.", parse=make_integer_parser("", 0)
     )
-    slots: int | None = option("With a lighthouse, the number of hosts.", parse=whole_number("hosts"))
+    slots: int | None = option("With a lighthouse, the number of hosts.", parse=make_integer_parser("hosts"))
     join_timeout: float | None = option(
         "With a lighthouse, seconds to wait for a majority or for a host that compiles. "
         f"Default: {JOIN_TIMEOUT:g}.",
-        parse=positive_number("seconds"),
+        parse=make_positive_float_parser("seconds"),
     )
 
     @cached_property
     def strategy(self) -> Strategy:
-        """The parsed ``topology`` and ``averaging``."""
+        """How the workers synchronize (gossip, All-Reduce or both), from ``topology`` and ``averaging``."""
         return Strategy.parse(self.topology, self.averaging)
 
     @property
     def auto(self) -> bool:
-        """Whether the topology is yet to be chosen."""
+        """Whether ``topology`` contains ``"auto"``, so that the run chooses it from measurements."""
         return self.strategy.is_auto
 
     def build_algorithm(self) -> Algorithm | None:
-        """Return the named algorithm, or None."""
+        """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
         return None if self.algorithm is None else import_algorithms().build(self.algorithm)
 
     def is_given(self, name: str) -> bool:
-        """Return whether the user or an algorithm has set a setting."""
+        """Return whether the user or a named algorithm has set the setting ``name``."""
         return dict(self.sources).get(name, "default") != "default"
 
     def describe(self) -> str:
@@ -154,7 +159,7 @@ class Settings:
 
 
 class Given(TypedDict, total=False):
-    """The settings beside ``topology`` as keyword arguments, for editors. None means not given."""
+    """Types of the plugin's keyword settings, for editors and type checkers. None means not given."""
 
     accum: int | None
     horizon: str | None
@@ -180,20 +185,22 @@ NAMES = tuple(FIELDS)
 
 
 def parse_setting(name: str, value: Any) -> Any:
-    """Return a setting's value as its type, or raise a SettingsError if no run can use it."""
+    """Convert ``value`` to the type of the setting ``name``; raise SettingsError if it is invalid."""
     return None if value is None else FIELDS[name].metadata["parse"](name, value)
 
 
-def _make_flag(field: Field[Any]) -> tuple[str, Any, Any]:
+def _make_flag_field(field: Field[Any]) -> tuple[str, Any, Any]:
     kind = field.metadata.get("flag_type") or get_type_hints(Settings)[field.name]
     default = "" if field.default is None else f" Default: {str(field.default).removesuffix('.0')}."
     return field.name, Optional[kind], option(field.metadata["help"] + default)  # noqa: UP045
 
 
-SettingFlags: Any = make_dataclass("SettingFlags", map(_make_flag, FIELDS.values()), kw_only=True, repr=False)
+SettingFlags: Any = make_dataclass(
+    "SettingFlags", map(_make_flag_field, FIELDS.values()), kw_only=True, repr=False
+)
 """A base for a script's dataclass of flags. A setting is None unless given, so other sources apply."""
 
 
 def read_flags(flags: object) -> dict[str, Any]:
-    """Return the settings among an object's attributes, as arguments for the plugin."""
+    """Return this package's settings from parsed command-line flags, as the plugin's keyword arguments."""
     return {name: getattr(flags, name, None) for name in NAMES}

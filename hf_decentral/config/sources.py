@@ -25,20 +25,20 @@ _DEFAULT_AVERAGING = "DECENTRAL_DEFAULT_AVERAGING"
 
 
 def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> Settings:
-    """Return the settings of a run, checked one by one and against each other.
+    """Merge arguments, environment variables and configuration files into a run's validated settings.
 
     Args:
-        explicit: arguments; None means not given.
-        environment: None: that of this process.
+        explicit: the settings passed as arguments; None means not given.
+        environment: the environment variables; by default those of this process.
 
     Raises:
         SettingsError: an unknown name (the nearest is offered), a value out of range, an unusable file, or
             settings that conflict.
     """
-    _check_names("setting", explicit)
+    _check_setting_names("setting", explicit)
     places = [
         ("argument", {name: value for name, value in explicit.items() if value is not None}),
-        *_read_sources(os.environ if environment is None else environment),
+        *_read_environment_and_files(os.environ if environment is None else environment),
         ("default", {name: getattr(Settings, name) for name in NAMES}),
     ]
     ranks = {name: next(k for k, (_, place) in enumerate(places) if name in place) for name in NAMES}
@@ -50,21 +50,21 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
 
 def read_launch_settings() -> dict[str, tuple[Any, str]]:
     """Return the unchecked value and the source of each setting that the environment or a file names."""
-    places = reversed(_read_sources(os.environ))
+    places = reversed(_read_environment_and_files(os.environ))
     found = {name: (value, source) for source, place in places for name, value in place.items()}
     default = os.environ.get(_DEFAULT_AVERAGING)
     return {"averaging": (default, _DEFAULT_AVERAGING)} | found if default else found
 
 
 def check_values(values: Mapping[str, Any]) -> None:
-    """Check each name and value by itself; whether they conflict may depend on the script."""
-    _check_names("setting", values)
+    """Raise SettingsError for an unknown setting or invalid value; conflicts between them are not checked."""
+    _check_setting_names("setting", values)
     for name, value in values.items():
         parse_setting(name, value)
 
 
 def default_to_all_reduce(run: Settings) -> Settings:
-    """Return the settings for a script written for DDP: All-Reduce, unless a topology is named."""
+    """Return the settings with ``topology="allreduce"``, unless the user has named a topology."""
     if run.is_given("topology"):
         return run
     if default := os.environ.get(_DEFAULT_AVERAGING):
@@ -76,12 +76,12 @@ def default_to_all_reduce(run: Settings) -> Settings:
     return replace(run, topology=ALLREDUCE)
 
 
-def _read_sources(environment: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:
+def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:
     """Return the settings of the environment and of the files, highest precedence first."""
     own = {key.lower(): value for key, value in environment.items() if key.startswith(PREFIX.upper())}
     config = own.pop(f"{PREFIX}config", "")
     own.pop(_DEFAULT_AVERAGING.lower(), None)
-    _check_names("setting in the environment:", own, PREFIX, ("config",))
+    _check_setting_names("setting in the environment:", own, PREFIX, ("config",))
     places = [("environment", {key.removeprefix(PREFIX): value for key, value in own.items() if value})]
     if config:
         places.append((config, read_settings(Path(config), "DECENTRAL_CONFIG", NAMES, plain=True)))
@@ -91,7 +91,9 @@ def _read_sources(environment: Mapping[str, str]) -> list[tuple[str, dict[str, A
     return places
 
 
-def _check_names(what: str, given: Iterable[str], prefix: str = "", others: Sequence[str] = ()) -> None:
+def _check_setting_names(
+    what: str, given: Iterable[str], prefix: str = "", others: Sequence[str] = ()
+) -> None:
     known = [prefix + name for name in (*NAMES, *others)]
     for name in given:
         if name not in known:

@@ -32,7 +32,7 @@ class Strategy:
 
     @classmethod
     def parse(cls, topology: str, averaging: str) -> Strategy:
-        """Return the strategy of these two settings, without checking them."""
+        """Return the strategy that ``topology`` and ``averaging`` describe, without validating them."""
         if topology == ALLREDUCE:
             return cls(gradient_format=averaging)
         first, step = split_switch(topology)
@@ -50,12 +50,15 @@ class Strategy:
 
     @property
     def is_auto(self) -> bool:
-        """Whether the topology is yet to be chosen."""
+        """Whether the topology contains ``"auto"``, so that the run chooses it from measurements."""
         return is_auto(self.gossip_topology or "")
 
 
 def split_switch(topology: str) -> tuple[str, int | None]:
-    """Split ``"then(aer, 500, allreduce)"`` into ``"aer"`` and 500. Other topologies have no such step."""
+    """Return the first topology of a schedule, and the step at which it switches to All-Reduce, or None.
+
+    For example, ``"then(ring, 500, allreduce)"`` gives ``("ring", 500)``.
+    """
     parts = re.fullmatch(rf"then\((.+),\s*(\d+),\s*{ALLREDUCE}\)", topology.strip())
     return (topology, None) if parts is None else (parts[1], int(parts[2]))
 
@@ -65,6 +68,6 @@ def is_auto(topology: str) -> bool:
     return AUTO in re.findall(r"\w+", topology)
 
 
-def replace_auto(topology: str, choice: str) -> str:
-    """Return the topology with the choice in the place of ``auto``."""
+def replace_auto_topology(topology: str, choice: str) -> str:
+    """Return the ``topology`` string with ``auto`` replaced by the topology name ``choice``."""
     return re.sub(rf"\b{AUTO}\b", choice, topology)

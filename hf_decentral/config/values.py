@@ -15,17 +15,17 @@ Parser = Callable[[str, Any], Any]
 """Takes the name of a setting and a value that is not None."""
 
 
-def whole_number(unit: str, least: int = 1) -> Parser:
-    """Return a parser of whole numbers from ``least`` on."""
-    return _number_parser(int, least - 1, f"a whole number{unit and f' of {unit}'}, {least} or more")
+def make_integer_parser(unit: str, least: int = 1) -> Parser:
+    """Return a parser for a setting that is an integer of at least ``least``; errors name ``unit``."""
+    return _make_number_parser(int, least - 1, f"a whole number{unit and f' of {unit}'}, {least} or more")
 
 
-def positive_number(unit: str) -> Parser:
+def make_positive_float_parser(unit: str) -> Parser:
     """Return a parser of finite numbers above 0."""
-    return _number_parser(float, 0, f"{unit}, more than 0")
+    return _make_number_parser(float, 0, f"{unit}, more than 0")
 
 
-def _number_parser(kind: type[int | float], above: int, expected: str) -> Parser:
+def _make_number_parser(kind: type[int | float], above: int, expected: str) -> Parser:
     def parse(name: str, value: Any) -> float:
         try:
             number = kind(value)
@@ -38,8 +38,8 @@ def _number_parser(kind: type[int | float], above: int, expected: str) -> Parser
     return parse
 
 
-def one_of(list_names: Callable[[], Iterable[str]]) -> Parser:
-    """Return a parser of the listed names, in any case."""
+def make_choice_parser(list_names: Callable[[], Iterable[str]]) -> Parser:
+    """Return a parser that accepts only the names that ``list_names()`` returns, ignoring case."""
 
     def parse(name: str, value: Any) -> str:
         text, known = str(value).strip().lower(), list(list_names())
@@ -51,7 +51,7 @@ def one_of(list_names: Callable[[], Iterable[str]]) -> Parser:
 
 
 def parse_text(name: str, value: Any) -> str:
-    """Return any value as text."""
+    """Convert the value of a free-text setting to a string."""
     return str(value)
 
 
@@ -59,14 +59,17 @@ def parse_topology(name: str, value: Any) -> str:
     """Return a topology, or a schedule of topologies, in its canonical spelling."""
     text = str(value).strip().lower()
     if "(" not in text:
-        return str(one_of(lambda: [ALLREDUCE, AUTO, *topology.names()])(name, value))
+        return str(make_choice_parser(lambda: [ALLREDUCE, AUTO, *topology.names()])(name, value))
     first, switch_step = split_switch(text)
     canonical = topology.build(first, 1).name
     return canonical if switch_step is None else f"then({canonical}, {switch_step}, {ALLREDUCE})"
 
 
 def parse_averaging(name: str, value: Any) -> str:
-    """Return a method and its rules. The names of parameters in the rules keep their case."""
+    """Validate and normalize the ``averaging`` setting: a method, then optional per-parameter rules.
+
+    Parameter names in the rules keep their case.
+    """
     method, rules = parse_rules(str(value))
     if method in GRADIENT_ONLY and not rules:
         return method

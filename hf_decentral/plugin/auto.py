@@ -20,7 +20,7 @@ from hf_decentral import files
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Settings
-from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto, replace_auto
+from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto, replace_auto_topology
 from hf_decentral.engine.attach import replan, restore_plan
 from hf_decentral.engine.handshake import build_on_all_ranks
 from hf_decentral.engine.plan import make_plan
@@ -31,10 +31,10 @@ from hf_decentral.plugin.trial import (
     MIN_RESUMED_STEPS,
     TRIAL_STEPS,
     Choices,
-    Trial,
+    TimingTrial,
     build_idle_topology,
-    describe_trial,
-    measure_trial,
+    describe_measured_cluster,
+    measure_cluster_after_trial,
 )
 from hf_decentral.timing import choose
 from hf_decentral.timing.assumed import matches_model_size
@@ -58,15 +58,18 @@ class AutoChoice:
     why: str
 
 
-class AutoTopology:
-    """Chooses a run's topology. ``chosen`` is None until then; only the ``first`` worker logs it."""
+class TopologyChooser:
+    """Implements ``topology="auto"``: times the first steps, then chooses the topology and averaging.
+
+    ``chosen`` is None until then. Only the worker that passes ``first=True`` logs the choice.
+    """
 
     def __init__(self, settings: Settings, workers: int, first: bool) -> None:
         self._settings = settings
         self._workers = workers
         self._first = first
-        self._trials: list[Trial] = []
-        self._finished: list[weakref.ref[Trial]] = []  # each lives as long as its optimizer
+        self._trials: list[TimingTrial] = []
+        self._finished: list[weakref.ref[TimingTrial]] = []  # each lives as long as its optimizer
         self._hosts: tuple[int, ...] | None = None
         self._largest = 0
         self.chosen: AutoChoice | None = None
@@ -75,20 +78,21 @@ class AutoTopology:
             why = "one worker has nobody to average with: there is nothing to plan"
             if settings.write_cluster is not None:
                 why += f", and nothing is written to {settings.write_cluster}"
-            self._set_choice(
-                AutoChoice(self._substitute_auto(_SINGLE_WORKER_TOPOLOGY), settings.averaging, why)
+            self._set_chosen_topology(
+                AutoChoice(self._replace_auto_in_topology(_SINGLE_WORKER_TOPOLOGY), settings.averaging, why)
             )
 
     def to_arguments(self) -> dict[str, Any]:
-        """Return the topology and averaging for ``decentralize()``; an idle topology before the choice."""
+        """Return the chosen topology and averaging for ``decentralize()``; until then, no communication."""
         if self.chosen is not None:
             return {"topology": self.chosen.topology, "averaging": self.chosen.averaging}
         return {"topology": build_idle_topology(self._settings.topology, self._workers), "averaging": PLAIN}
 
     def watch(self, optimizer: Optimizer, model: nn.Module | None, largest: int) -> None:
-        """Start timing an optimizer's steps or, with a cluster file, choose at once (a collective call).
+        """Start timing an optimizer's steps, to choose its topology from them.
 
-        ``largest`` is the parameter bytes of the run's largest optimizer, which a cluster file describes.
+        If a file of cluster measurements is given, choose from it at once instead (a collective call).
+        ``largest`` is the parameter bytes of the run's largest optimizer, which that file must match.
 
         Raises:
             SettingsError: no topology supports the settings, or the file is for another cluster or model.
@@ -96,28 +100,28 @@ class AutoTopology:
         self._largest = largest
         # Drop the trials of optimizers that were replaced.
         self._trials = [trial for trial in self._trials if trial.handle in list_handles()]
-        trial = Trial(optimizer, model, self._after_trial_step)
+        trial = TimingTrial(optimizer, model, self._switch_topology_when_ready)
         self._trials.append(trial)
         if not trial.is_active:
             return
         if self._settings.cluster is not None:
-            self._choose_from_file(trial)
+            self._choose_topology_from_file(trial)
             return
-        self._get_choices(trial)
+        self._get_candidate_topologies(trial)
         trial.start_timing()
 
     def reset(self) -> None:
-        """Drop the references to optimizers that are past their trial, so that they can be freed."""
+        """Drop the references to optimizers whose topology is already chosen, so that they can be freed."""
         self._finished += [weakref.ref(trial) for trial in self._trials if not trial.is_active]
         self._trials = [trial for trial in self._trials if trial.is_active]
 
     def accepts_topology(self, topology: str) -> bool:
-        """Return whether this run can resume from a checkpoint with that topology."""
+        """Return whether this run can resume from a checkpoint that was saved with ``topology``."""
         pattern = re.escape(self._settings.topology).replace(AUTO, ".+")
         return topology != ALLREDUCE and re.fullmatch(pattern, topology) is not None
 
     def restore_choice(self, optimizers: Sequence[Optimizer], states: Sequence[State], same: bool) -> None:
-        """Restore the choice from a checkpoint, before its states are loaded. Collective.
+        """Restore the chosen topology from a checkpoint, before optimizer states are loaded. Collective.
 
         Args:
             optimizers: the run's optimizers.
@@ -151,47 +155,51 @@ class AutoTopology:
         build_on_all_ranks(transport, make, lambda plans: (("the plan of the checkpoint", str(plans)),))
         self.chosen = None
         if known is not None:
-            self._set_choice(AutoChoice(*known, "restored from the checkpoint"))
+            self._set_chosen_topology(AutoChoice(*known, "restored from the checkpoint"))
         trials = {id(trial.optimizer): trial for trial in self._trials}
         for optimizer, plan in zip(optimizers, plans, strict=True):
             if id(optimizer) in trials:
-                self._restore_trial(trials[id(optimizer)], *plan, MIN_RESUMED_STEPS if same else TRIAL_STEPS)
+                self._restore_optimizer_topology(
+                    trials[id(optimizer)], *plan, MIN_RESUMED_STEPS if same else TRIAL_STEPS
+                )
 
-    def _restore_trial(self, trial: Trial, topology: str, averaging: str, steps: int) -> None:
+    def _restore_optimizer_topology(
+        self, trial: TimingTrial, topology: str, averaging: str, steps: int
+    ) -> None:
         trial.stop_timing()
         if not is_auto(topology):
             restore_plan(trial.handle, topology, averaging, hosts=self._get_hosts(trial))
             return
         restore_plan(trial.handle, build_idle_topology(self._settings.topology, self._workers), PLAIN)
         if self.chosen is None and self._settings.cluster is not None:
-            self._choose_from_file(trial)
+            self._choose_topology_from_file(trial)
         elif self.chosen is None:
             trial.start_timing(steps)
 
-    def _after_trial_step(self, trial: Trial) -> None:
-        """Choose if the trial is over, and switch this optimizer to the choice. Collective in that case.
+    def _switch_topology_when_ready(self, trial: TimingTrial) -> None:
+        """Choose the topology once enough steps are timed (collective), and switch this optimizer to it.
 
         Each optimizer switches at the end of its own step, when its parameters are not in use.
         """
         largest = max(self._trials, key=lambda trial: trial.parameter_bytes)
         patience = 0 if trial is largest else (_PATIENCE - 1) * TRIAL_STEPS
         if self.chosen is None and trial.steps_past_end >= patience:
-            self._measure_and_choose()
+            self._measure_and_choose_topology()
         if self.chosen is not None:
             replan(trial.handle, self.chosen.topology, self.chosen.averaging, hosts=self._get_hosts(trial))
 
-    def _measure_and_choose(self) -> None:
-        """Measure the cluster and take worker 0's choice. Collective."""
+    def _measure_and_choose_topology(self) -> None:
+        """Measure the network, and adopt the topology and averaging that worker 0 picks. Collective."""
         trial = max(
             (trial for trial in self._trials if trial.steps_past_end >= 0),
             key=lambda trial: trial.parameter_bytes,
         )
         transport, hosts = trial.handle.transport, self._get_hosts(trial)
-        methods = self._get_choices(trial)[1] or AVERAGINGS
+        methods = self._get_candidate_topologies(trial)[1] or AVERAGINGS
         writes = self._settings.write_cluster is not None
         if writes:
             methods = METHODS  # whoever plans from the file may use any of them
-        measurements = measure_trial(
+        measurements = measure_cluster_after_trial(
             trial, hosts, [name for name in methods if name in METHODS], gradients=writes
         )
 
@@ -199,18 +207,21 @@ class AutoTopology:
             if transport.local[0] != 0:
                 return None
             try:
-                measured = describe_trial(trial, measurements)
+                measured = describe_measured_cluster(trial, measurements)
                 self._write_cluster_file(measured)
-                return self._pick_best(measured, trial)
+                return self._pick_best_topology(measured, trial)
             except DecentralizedError as error:
-                names, usual = self._get_choices(trial)[0], self._substitute_auto(_FALLBACK_TOPOLOGY)
+                names, usual = (
+                    self._get_candidate_topologies(trial)[0],
+                    self._replace_auto_in_topology(_FALLBACK_TOPOLOGY),
+                )
                 why = f"nothing could be measured ({' '.join(str(error).split())})"
                 return AutoChoice(usual if usual in names else names[0], self._settings.averaging, why)
 
-        self._set_choice(transport.gather(build_on_all_ranks(transport, make, lambda choice: ()))[0])
+        self._set_chosen_topology(transport.gather(build_on_all_ranks(transport, make, lambda choice: ()))[0])
 
     def _write_cluster_file(self, measured: Measured) -> None:
-        """Write the cluster file, if requested. A failure is logged and does not stop the run."""
+        """Write the measurements to the ``write_cluster`` path, if set. A failure is only logged."""
         if self._settings.write_cluster is None:
             return
         path = Path(self._settings.write_cluster).expanduser()
@@ -220,8 +231,8 @@ class AutoTopology:
         except SettingsError as error:
             show(str(error))
 
-    def _choose_from_file(self, trial: Trial) -> None:
-        """Choose from the cluster file, after checking that it describes this run. Collective."""
+    def _choose_topology_from_file(self, trial: TimingTrial) -> None:
+        """Choose the topology from saved cluster measurements, which must match this run. Collective."""
         transport, hosts = trial.handle.transport, self._get_hosts(trial)
         path = Path(str(self._settings.cluster)).expanduser()
 
@@ -229,8 +240,8 @@ class AutoTopology:
             measured = read_cluster_file(path)
             if [*map(measured.hosts.index, measured.hosts)] != [*map(hosts.index, hosts)]:
                 raise SettingsError(
-                    f"{path} describes {_describe_layout(measured.hosts)}, "
-                    f"and this run has {_describe_layout(hosts)}",
+                    f"{path} describes {_describe_workers_per_host(measured.hosts)}, "
+                    f"and this run has {_describe_workers_per_host(hosts)}",
                     "expected the workers and hosts of this run",
                     "calibrate with this launch, or omit the cluster setting to measure the first steps "
                     "(if the hosts were detected wrongly, set hosts)",
@@ -244,36 +255,36 @@ class AutoTopology:
                     "measure it again with write_cluster, prepare all models in one call, or omit the "
                     "cluster setting to measure the first steps",
                 )
-            return self._pick_best(measured, trial)
+            return self._pick_best_topology(measured, trial)
 
         choice = build_on_all_ranks(
             transport, make, lambda choice: (("the choice by the cluster file", str(choice)),)
         )
-        self._set_choice(choice)
+        self._set_chosen_topology(choice)
         # No averaging is needed first: all workers start with equal parameters.
         restore_plan(trial.handle, choice.topology, choice.averaging, hosts=hosts)
 
-    def _pick_best(self, measured: Measured, trial: Trial) -> AutoChoice:
-        names, averagings = self._get_choices(trial)
+    def _pick_best_topology(self, measured: Measured, trial: TimingTrial) -> AutoChoice:
+        names, averagings = self._get_candidate_topologies(trial)
         order, delay = self._settings.order, self._settings.delay
         choice = choose(measured, topologies=names, averagings=averagings, order=order, delay=delay)
         return AutoChoice(choice.topology, choice.codec, choice.why)
 
-    def _get_choices(self, trial: Trial) -> Choices:
-        """Return the topologies and averaging methods that the settings allow, cached per trial.
+    def _get_candidate_topologies(self, trial: TimingTrial) -> Choices:
+        """Return the candidate topologies and averaging methods that the settings and optimizer allow.
 
         Raises:
             SettingsError: there is no such topology.
         """
         if trial.choices is None:
-            trial.choices = self._find_choices(trial)
+            trial.choices = self._find_candidate_topologies(trial)
         return trial.choices
 
-    def _find_choices(self, trial: Trial) -> Choices:
+    def _find_candidate_topologies(self, trial: TimingTrial) -> Choices:
         settings = self._settings
         plain = settings.topology == AUTO  # schedules such as every(...) cannot be nested
-        names = [self._substitute_auto(name) for name in TOPOLOGIES if plain or "(" not in name]
-        problems = {name: self._find_conflict(name, settings.averaging, trial) for name in names}
+        names = [self._replace_auto_in_topology(name) for name in TOPOLOGIES if plain or "(" not in name]
+        problems = {name: self._find_settings_conflict(name, settings.averaging, trial) for name in names}
         compatible = [name for name, problem in problems.items() if problem is None]
         if not compatible:
             reason = str(problems[names[0]]).split("\n")[0].rstrip(".")
@@ -286,10 +297,12 @@ class AutoTopology:
             )
         if settings.is_given("averaging"):
             return compatible, [settings.averaging]
-        usual = all(self._find_conflict(compatible[0], averaging, trial) is None for averaging in AVERAGINGS)
+        usual = all(
+            self._find_settings_conflict(compatible[0], averaging, trial) is None for averaging in AVERAGINGS
+        )
         return compatible, None if usual else [PLAIN]
 
-    def _find_conflict(self, topology: str, averaging: str, trial: Trial) -> Exception | None:
+    def _find_settings_conflict(self, topology: str, averaging: str, trial: TimingTrial) -> Exception | None:
         s, hosts = self._settings, self._get_hosts(trial)
         try:
             plan = make_plan(topology, s.order, averaging, self._workers, hosts, s.bucket_mb, s.delay)
@@ -298,10 +311,10 @@ class AutoTopology:
             return error
         return None
 
-    def _substitute_auto(self, choice: str) -> str:
-        return replace_auto(self._settings.topology, choice)
+    def _replace_auto_in_topology(self, choice: str) -> str:
+        return replace_auto_topology(self._settings.topology, choice)
 
-    def _get_hosts(self, trial: Trial) -> tuple[int, ...]:
+    def _get_hosts(self, trial: TimingTrial) -> tuple[int, ...]:
         """Return the host of each worker. The first call is collective."""
         if self._hosts is None:
             counts = self._settings.hosts
@@ -309,7 +322,7 @@ class AutoTopology:
             self._hosts = known or find_hosts(trial.handle.transport) or tuple(range(self._workers))
         return self._hosts
 
-    def _set_choice(self, choice: AutoChoice) -> None:
+    def _set_chosen_topology(self, choice: AutoChoice) -> None:
         self.chosen = choice
         self.on_choice()
         for trial in self._trials:
@@ -318,7 +331,7 @@ class AutoTopology:
             show(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
 
 
-def _describe_layout(hosts: Sequence[int]) -> str:
+def _describe_workers_per_host(hosts: Sequence[int]) -> str:
     sizes = [str(len(list(group))) for _, group in groupby(hosts)]
     many = f" ({' + '.join(sizes)})" if len(sizes) > 1 else ""
     total, count = len(hosts), len(set(hosts))

@@ -18,8 +18,8 @@ from hf_decentral.config.settings import Settings
 from hf_decentral.errors import DataError
 
 
-def check_indexed(dataset: Any) -> None:
-    """Refuse training data in which a joining host could not find its place."""
+def check_dataset_is_indexable(dataset: Any) -> None:
+    """Raise DataError unless the data set has a length and indexed rows, which a host needs to join late."""
     if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
         raise DataError(
             f"the training data is a {type(dataset).__name__}",
@@ -29,8 +29,11 @@ def check_indexed(dataset: Any) -> None:
 
 
 def shard_dataset(dataset: Any, slot: int, slots: int) -> Any:
-    """Return one in ``slots`` rows. Shares are filled up with the first rows, so epochs end together."""
-    check_indexed(dataset)
+    """Return the rows that host number ``slot`` of ``slots`` hosts trains on.
+
+    Shorter shares are padded with the first rows, so that all hosts end an epoch together.
+    """
+    check_dataset_is_indexable(dataset)
     # A fixed place in each group would give a slot one class, if the classes take turns.
     turns = random.Random(0)
     firsts = range(0, len(dataset), slots)
@@ -44,14 +47,17 @@ def shard_loader(
     """Prepare a loader so that it yields this process's share of the batches that DDP would read.
 
     Args:
-        seeds: of each prepared loader's order, by its number. Checkpoints and joining replace them.
+        seeds: the shuffling seed of each prepared loader, by its index. Loading a checkpoint or joining a
+            running job replaces them.
     """
-    check_indexed(loader.dataset)
+    check_dataset_is_indexable(loader.dataset)
     number, generator = len(accelerator._dataloaders), getattr(get_sampler(loader), "generator", None)
     given = accelerator.dataloader_config.data_seed
     seeds.setdefault(number, (generator or torch).initial_seed() if given is None else given)
     prepare = partial(accelerator.prepare, loader)
-    dealt: Any = deal_batches(prepare, accelerator, run, lambda: seeds[number], lambda: dealt.iteration)
+    dealt: Any = build_sharded_loader(
+        prepare, accelerator, run, lambda: seeds[number], lambda: dealt.iteration
+    )
     if dealt is None:
         raise DataError(
             "plugin.shard() was given a loader that is prepared already, or dispatches or has no batches",
@@ -61,14 +67,14 @@ def shard_loader(
     return dealt
 
 
-def deal_batches(
+def build_sharded_loader(
     build: Callable[[], Any],
     accelerator: Accelerator,
     run: Settings,
     seed: Callable[[], int],
     epoch: Callable[[], int],
 ) -> Any | None:
-    """Return a loader with this process's share of every global batch.
+    """Return a loader with this process's share of every global batch, across all hosts of an elastic run.
 
     Args:
         build: returns a loader that the Accelerator has prepared. If it has not, the result is None.
@@ -78,7 +84,7 @@ def deal_batches(
     total = (run.slots or 1) * own[0]
     state.num_processes, state.process_index = total, (run.slot or 0) * own[0] + own[1]
     try:
-        with _use_seed(seed()):
+        with _use_temporary_seed(seed()):
             loader = build()
     finally:
         state.num_processes, state.process_index = own
@@ -87,11 +93,11 @@ def deal_batches(
     shard = loader.batch_sampler if isinstance(loader, DataLoaderShard) else None
     if not isinstance(shard, BatchSamplerShard) or shard.num_processes != total:
         return None
-    shard.batch_sampler = SeededBatches(shard.batch_sampler, seed, epoch)
+    shard.batch_sampler = SeededBatchSampler(shard.batch_sampler, seed, epoch)
     return loader
 
 
-class SeededBatches:
+class SeededBatchSampler:
     """A batch sampler whose order is the same on all hosts, though each has its own random numbers."""
 
     def __init__(self, batches: Any, seed: Callable[[], int], epoch: Callable[[], int]) -> None:
@@ -110,12 +116,12 @@ class SeededBatches:
             sampler.initial_seed, sampler.epoch = seed, 0
         if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
             generator.manual_seed(seed)
-        with _use_seed(seed):
+        with _use_temporary_seed(seed):
             return iter([list(batch) for batch in self._batches])
 
 
 @contextmanager
-def _use_seed(seed: int) -> Iterator[None]:
+def _use_temporary_seed(seed: int) -> Iterator[None]:
     """Seed the global generators of Python, NumPy and torch on the CPU, and restore them afterwards."""
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()
     random.seed(seed)

@@ -25,22 +25,22 @@ from hf_decentral.plugin.start_line import describe_strategy, format_start_line
 
 
 def unsupported(given: str, reason: str) -> SettingsError:
-    """Return the error for something that does not work with a lighthouse."""
+    """Return the SettingsError for an option ``given`` that fault-tolerant (lighthouse) training lacks."""
     return SettingsError(f"{given} was given with a lighthouse", reason, "leave one of them out")
 
 
 def check_unsharded(accelerator: Accelerator, topology_object: object) -> None:
-    """Refuse sharded models, and a topology that cannot be rebuilt for the live hosts."""
+    """Raise for a sharded model or a ``Topology`` object, which fault-tolerant training does not support."""
     if given := launch.is_sharded(accelerator) or topology_object:
         raise unsupported(str(given), "expected unsharded models, and a topology by its name")
 
 
 def make_handler(run: Settings, config: SyncConfig) -> ElasticHandler:
-    """Return the handler for settings that name a lighthouse, or refuse what would not survive a fault."""
+    """Return the synchronization handler of a fault-tolerant run; raise if a setting rules it out."""
     timeouts = run.comm_timeout, run.join_timeout or JOIN_TIMEOUT
     elastic = ElasticConfig(str(run.lighthouse), run.slot or 0, run.slots or 1, *timeouts)
     if run.strategy.gossips:
-        _check_gossip(run)
+        _check_elastic_gossip_settings(run)
         _check_topology(run.topology, elastic)
     require_torchft()
     if elastic.majority == elastic.slots:
@@ -48,7 +48,7 @@ def make_handler(run: Settings, config: SyncConfig) -> ElasticHandler:
     return (ElasticGossip if run.strategy.gossips else ElasticAllReduce)(config, elastic, run.topology)
 
 
-def _check_gossip(run: Settings) -> None:
+def _check_elastic_gossip_settings(run: Settings) -> None:
     if run.auto or run.strategy.switch_step is not None:
         raise unsupported(f"topology={run.topology!r}", "expected 'allreduce' or a gossip topology by name")
     for name, allowed in (("averaging", ("plain", "bf16")), ("order", ("awc",)), ("delay", (None, 1))):
@@ -72,7 +72,7 @@ def _check_topology(name: str, elastic: ElasticConfig) -> None:
 
 
 class ElasticReport(RunReport):
-    """The report of one host. What it knows of the others has come through the lighthouse."""
+    """The start message and final report of one host in a fault-tolerant (lighthouse) run."""
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         run, slots = self._settings, self._settings.slots or 1
@@ -84,7 +84,7 @@ class ElasticReport(RunReport):
             f"{sentence}. This is slot {run.slot} of the lighthouse at {run.lighthouse}", run
         )
 
-    def _begin_counting(self, *_: Any, **__: Any) -> None:
+    def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
         # The handler measures the link, once the hosts have met.
         self._units, self._tally.remote = [0], frozenset()
 

@@ -18,14 +18,14 @@ _WORTH_A_LINE = 0.05  # of the bytes sent
 
 @dataclass(frozen=True)
 class RunSummary:
-    """The measurements of all hosts at the end of a run.
+    """The measurements of all hosts at the end of a run, from which its report is computed.
 
     Attributes:
-        unit: "host", or "worker" in a run on one host.
-        totals: of each process that has reported, unit by unit.
-        compute_seconds: of a step without its waits, by the number of the unit.
-        names: of the units, by their number.
-        note: whom the figures cover, if not the whole run.
+        unit: what the report compares: "host", or "worker" in a run on one host.
+        totals: the steps, seconds and bytes of each process that has reported, grouped by host or worker.
+        compute_seconds: the time of a step without waiting, by host or worker index.
+        names: the display names, by host or worker index.
+        note: a remark on which hosts the numbers cover, if not all.
         is_ddp: whether the run itself is plain DDP.
         is_complete: whether every process has reported; otherwise sums and comparisons are left out.
     """
@@ -41,8 +41,8 @@ class RunSummary:
     is_complete: bool = True
 
 
-def compute_figures(run: RunSummary) -> dict[str, float]:
-    """Return the figures for trackers, without those that cannot be known."""
+def compute_run_metrics(run: RunSummary) -> dict[str, float]:
+    """Return a run's metrics for experiment trackers, such as time and bytes per step, where known."""
     processes = [totals for unit in run.totals for totals in unit if totals.steps > 1]
     figures: dict[str, float] = {} if run.faults is None else asdict(run.faults)
     if run.link is not None:
@@ -57,23 +57,23 @@ def compute_figures(run: RunSummary) -> dict[str, float]:
     if processes and all(t.waited_seconds is not None for t in processes):
         figures["wait_share"] = fmean(min(1.0, (t.waited_seconds or 0.0) / t.seconds) for t in processes)
     if "wait_share" in figures and run.is_complete:
-        figures |= _find_slowest(run.compute_seconds)
+        figures |= _find_slowest_host(run.compute_seconds)
         if run.link is not None and not run.is_ddp:
-            figures |= _estimate_ddp(run, run.link, processes, figures)
+            figures |= _estimate_ddp_step_time(run, run.link, processes, figures)
     return {KEY_PREFIX + name: value for name, value in figures.items()}
 
 
-def _find_slowest(seconds: Mapping[int, float]) -> dict[str, float]:
+def _find_slowest_host(seconds: Mapping[int, float]) -> dict[str, float]:
     if len(seconds) < 2 or min(seconds.values()) <= 0:
         return {}
     slowest = max(seconds, key=seconds.__getitem__)
     return {"slowest": slowest, "slowest_factor": seconds[slowest] / min(seconds.values())}
 
 
-def _estimate_ddp(
+def _estimate_ddp_step_time(
     run: RunSummary, link: Link, processes: Sequence[Totals], figures: Mapping[str, float]
 ) -> dict[str, float]:
-    """Return the least and the most time that a step of DDP would take.
+    """Estimate lower and upper bounds for the time that a step would take with plain DDP on this link.
 
     At best, backward hides the transfer and DDP waits for nothing else. At worst it hides none, and DDP also
     has the waits that this run's bytes do not explain: latency, uneven steps, evaluations and checkpoints.
@@ -90,25 +90,25 @@ def _estimate_ddp(
 
 
 def format_report(run: RunSummary, figures: Mapping[str, float]) -> str:
-    """Return the report as text."""
+    """Return the text of the end-of-run report: step time, bytes sent, waiting, and a comparison with DDP."""
     known = {name.removeprefix(KEY_PREFIX): value for name, value in figures.items()}
     steps = max(totals.steps for unit in run.totals for totals in unit)
     if "step_seconds" not in known:
         return f"{PREFIX} one step is too few for a report."
     rows = {
-        "sent": _describe_bytes(run, known),
-        "of which": _describe_averaged(known),
+        "sent": _describe_sent_bytes(run, known),
+        "of which": _describe_full_averaging_bytes(known),
         "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
         "link": _describe_link(run.link),
-        "slowest": _describe_slowest(run, known),
+        "slowest": _describe_slowest_host(run, known),
         "faults": _describe_faults(run.faults),
-        "estimate": _describe_estimate(known),
+        "estimate": _describe_ddp_comparison(known),
     }
     head = f"{PREFIX} {steps} steps, {_format_seconds(known['step_seconds'])} each{run.note}."
     return "\n".join([head, *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
 
 
-def _describe_bytes(run: RunSummary, known: Mapping[str, float]) -> str:
+def _describe_sent_bytes(run: RunSummary, known: Mapping[str, float]) -> str:
     if "bytes_per_step" not in known:
         return ""
     sent, ddp = known["bytes_per_step"], known["ddp_bytes_per_step"]
@@ -125,7 +125,7 @@ def _describe_bytes(run: RunSummary, known: Mapping[str, float]) -> str:
     return f"{text}; DDP sends {_format_with_unit(ddp, 'B')}, {ratio}"
 
 
-def _describe_averaged(known: Mapping[str, float]) -> str:
+def _describe_full_averaging_bytes(known: Mapping[str, float]) -> str:
     averaged = known.get("averaged_bytes_per_step", 0.0)
     if averaged <= _WORTH_A_LINE * known.get("bytes_per_step", 0.0):
         return ""
@@ -139,7 +139,7 @@ def _describe_link(link: Link | None) -> str:
     return f"{'at least ' * link.is_lower_bound}{rate}, measured before training"
 
 
-def _describe_slowest(run: RunSummary, known: Mapping[str, float]) -> str:
+def _describe_slowest_host(run: RunSummary, known: Mapping[str, float]) -> str:
     if "slowest" not in known:
         return ""
     if known["slowest_factor"] < _NOTICEABLE:
@@ -164,7 +164,7 @@ def _describe_faults(faults: Faults | None) -> str:
     )
 
 
-def _describe_estimate(known: Mapping[str, float]) -> str:
+def _describe_ddp_comparison(known: Mapping[str, float]) -> str:
     if "ddp_step_seconds_min" not in known:
         return ""
     own, low, high = (

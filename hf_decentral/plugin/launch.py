@@ -26,7 +26,7 @@ _WHOLE = (
 logger = logging.getLogger(__name__)
 
 
-def gpu_shortage() -> str:
+def describe_gpu_shortage() -> str:
     """Describe the problem and its fix if this host has more processes than GPUs; else return ``""``."""
     processes, gpus = int(os.environ.get("LOCAL_WORLD_SIZE") or 1), torch.accelerator.device_count()
     if not 0 < gpus < processes:
@@ -39,7 +39,7 @@ def gpu_shortage() -> str:
     )
 
 
-def warn_if_ineffective(accelerator: Accelerator, topology: str | None) -> None:
+def warn_of_ineffective_settings(accelerator: Accelerator, topology: str | None) -> None:
     """Warn of settings that have no effect in this gossip run.
 
     Args:
@@ -72,7 +72,7 @@ def check_world(accelerator: Accelerator) -> None:
             "in the environment before the script starts",
         )
     # Not an error: each process may have been given its own CUDA_VISIBLE_DEVICES.
-    if accelerator.device.type != "cpu" and (shortage := gpu_shortage()):
+    if accelerator.device.type != "cpu" and (shortage := describe_gpu_shortage()):
         warn_once(f"NCCL fails if processes share a GPU, and {shortage}")
 
 
@@ -85,8 +85,8 @@ def is_sharded(accelerator: Accelerator) -> str:
     return ""
 
 
-def workers_axis(accelerator: Accelerator) -> DeviceMesh | None:
-    """Return the device mesh's dimension of replicas if FSDP2 shards each of them; else None."""
+def get_replica_mesh(accelerator: Accelerator) -> DeviceMesh | None:
+    """Return the ``dp_replicate`` device mesh if FSDP2 shards each model replica; else None."""
     config = getattr(accelerator, "parallelism_config", None)
     if config is None or not accelerator.is_fsdp2 or not config.dp_replicate_enabled:
         return None
@@ -95,7 +95,7 @@ def workers_axis(accelerator: Accelerator) -> DeviceMesh | None:
 
 
 def check_device(accelerator: Accelerator) -> None:
-    """Refuse accelerators on which the exchanges would take the path for CPUs, and hang."""
+    """Raise LaunchError if several workers use devices other than CPU or CUDA, where they would hang."""
     if accelerator.num_processes > 1 and accelerator.device.type not in ("cpu", "cuda"):
         raise LaunchError(
             f"the workers train on {accelerator.device.type!r} devices",
@@ -107,7 +107,7 @@ def check_device(accelerator: Accelerator) -> None:
 def check_sharding(accelerator: Accelerator) -> None:
     """Check that every worker holds a whole model, on one device or sharded by FSDP2."""
     kind = is_sharded(accelerator)
-    if kind and workers_axis(accelerator) is None:
+    if kind and get_replica_mesh(accelerator) is None:
         raise LaunchError(
             f"{kind} shares one model among all {accelerator.num_processes} processes",
             "several workers, each with the whole model: on one device, or on several by FSDP2",

@@ -16,7 +16,7 @@ from torch.utils.data import (
 )
 
 from hf_decentral.errors import DataError
-from hf_decentral.plugin.dealing import SeededBatches
+from hf_decentral.plugin.dealing import SeededBatchSampler
 
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
@@ -24,7 +24,7 @@ _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 def step_batches(
     loader: Any, steps: Iterable[int], per_step: int, first_seed: Callable[[int], int]
 ) -> Iterator[tuple[int, list[Any]]]:
-    """Yield consecutive steps with their micro-batches, starting at the first step's place in the data.
+    """Yield ``(step, micro-batches)`` for each of ``steps``, skipping the batches of earlier steps.
 
     ``first_seed`` maps the loader's present seed to the one with which the run began.
     """
@@ -41,10 +41,13 @@ def step_batches(
 
 
 def _make_epoch_seeder(loader: Any, first_seed: Callable[[int], int]) -> Callable[[int], object]:
-    """Return a function that seeds an epoch's order. In a new order, a returning host would repeat rows."""
+    """Return a function that seeds the loader's shuffling for a given epoch.
+
+    A restarted host then reads the same order as before, and repeats no rows.
+    """
     sampler = loader
     while inner := getattr(sampler, "batch_sampler", None) or getattr(sampler, "sampler", None):
-        if isinstance(sampler := inner, SeededBatches):
+        if isinstance(sampler := inner, SeededBatchSampler):
             return lambda epoch: None
     if isinstance(sampler, SeedableRandomSampler) or not isinstance(sampler, _RANDOM_SAMPLERS):
         return lambda epoch: None
@@ -65,18 +68,18 @@ def _cycle_batches(loader: Any, taken: int, shuffle: Callable[[int], object]) ->
             yield batch
 
 
-class _Seeds:
-    """The seeds of the data's order, as state that a joining host receives."""
+class _LoaderSeedState:
+    """Wraps the loaders' shuffling seeds in a ``state_dict`` interface, to send them to a joining host."""
 
     def __init__(self, seeds: dict[int, int]) -> None:
         self.state_dict, self.load_state_dict = seeds.copy, seeds.update
 
 
 def collect_loop_state(accelerator: Accelerator, seeds: dict[int, int]) -> dict[str, Any]:
-    """Return by name what a loop holds beside models and optimizers; each has a ``state_dict``."""
+    """Return by name the schedulers, registered objects, data seeds and scaler that a joining host needs."""
     objects: dict[str, Any] = {f"scheduler {k}": held for k, held in enumerate(accelerator._schedulers)}
     objects |= {f"registered object {k}": held for k, held in enumerate(accelerator._custom_objects)}
-    objects["the order of the data"] = _Seeds(seeds)
+    objects["the order of the data"] = _LoaderSeedState(seeds)
     if accelerator.scaler is not None:
         objects["the loss scaler"] = accelerator.scaler
     return objects

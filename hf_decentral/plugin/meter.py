@@ -37,7 +37,7 @@ class Meter:
         self._waited_at_start = self._plugin.waited_seconds
 
     def lap(self, step: int) -> None:
-        """Update the totals. The clock keeps running, and so does a gossip exchange in flight."""
+        """Add the time and bytes up to ``step`` to the totals, without pausing the clock or gossip."""
         began, steps, waited = self._began, step - self._step, self._waited_at_start
         self.start(step)
         self._seconds += self._began - began
@@ -46,7 +46,7 @@ class Meter:
             self._spans.append((self._began - began, steps))
 
     def stop(self, step: int) -> None:
-        """Pause the clock, after waiting for the exchange in flight, which would otherwise go untimed."""
+        """Pause the clock, after waiting for pending gossip communication so that it is timed too."""
         for handle in () if stopping.is_saving() else self._plugin.handles:
             handle.finish()
         self.lap(step)
@@ -74,20 +74,20 @@ class Meter:
 
     @property
     def step_seconds(self) -> float:
-        """The median seconds per step over the timed spans, except the first, which warms up."""
+        """The median seconds per step over the timed intervals, except the first, which is warm-up."""
         spans = self._spans[1:] or self._spans
         return statistics.median(seconds / steps for seconds, steps in spans) if spans else 0.0
 
     @property
     def steps_per_second(self) -> float:
-        """The mean speed over all timed spans."""
+        """The mean number of training steps per second, over all timed intervals."""
         seconds = sum(seconds for seconds, _ in self._spans)
         return sum(steps for _, steps in self._spans) / seconds if seconds else 0.0
 
 
 @torch.no_grad()
 def estimate_distance(plugin: DecentralizedPlugin) -> float:
-    """Estimate ``plugin.distance()`` from a random projection of the parameters. Collective.
+    """Estimate the RMS distance of the workers' weights from their mean by random projection. Collective.
 
     The exact value takes an All-Reduce of the whole model. This one reduces 2 kB and leaves the running
     exchange alone. Its standard error is under 5 % where the differences are spread over many parameters.

@@ -16,7 +16,7 @@ from torch import Tensor
 from hf_decentral.errors import MismatchError
 
 
-class _Pickler(pickle.Pickler):
+class _CpuTensorPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         """Send a tensor detached and on the CPU, without the rest of its storage."""
         if not isinstance(value, Tensor):
@@ -26,10 +26,10 @@ class _Pickler(pickle.Pickler):
 
 
 def gather_objects(value: Any, gather: Callable[[Any], list[Any]]) -> list[Any]:
-    """Return the value of every process. Collective."""
+    """Return a list of every process's ``value``, pickled and sent through ``gather``. Collective."""
     file = io.BytesIO()
     try:
-        _Pickler(file).dump(value)
+        _CpuTensorPickler(file).dump(value)
         own = True, torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
     except (pickle.PicklingError, TypeError, AttributeError, RuntimeError):
         own = False, value  # sent as a message if it can be; else that raises on all processes

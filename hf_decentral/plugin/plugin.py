@@ -27,8 +27,8 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import Unpack
 
-from hf_decentral.checkpoint.preemption import LoopPreemption
-from hf_decentral.checkpoint.progress import Progress
+from hf_decentral.checkpoint.preemption import LoopSignalHandler
+from hf_decentral.checkpoint.progress import StepProgress
 from hf_decentral.checkpoint.state import load_state, save_state
 from hf_decentral.codecs.formats import PLAIN, QUANTIZED
 from hf_decentral.config.hosts import assign_training_hosts
@@ -46,7 +46,7 @@ from hf_decentral.plugin.dealing import shard_dataset, shard_loader
 from hf_decentral.plugin.loop import collect_loop_state, step_batches
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.report import RunReport, log_to_trackers
-from hf_decentral.plugin.wrapping import Wrapping
+from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.topology.base import Topology
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
     from hf_decentral.elastic.handler import ElasticHandler
     from hf_decentral.engine import Gossip
-    from hf_decentral.plugin.auto import AutoTopology
+    from hf_decentral.plugin.auto import TopologyChooser
 
 _PLUGIN = "_hf_decentral_plugin"
 
@@ -95,8 +95,8 @@ class DecentralizedPlugin:
             )
         self._accelerator: Accelerator | None = None
         self.axis: DeviceMesh | None = None
-        self.auto: AutoTopology | None = None
-        self.progress = Progress()
+        self.auto: TopologyChooser | None = None
+        self.progress = StepProgress()
         self._shard_was_called = False
 
     def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
@@ -129,12 +129,12 @@ class DecentralizedPlugin:
                 "call attach(accelerator) right after Accelerator(...)",
             )
         launch.check_world(accelerator)
-        self.axis = launch.workers_axis(accelerator)
+        self.axis = launch.get_replica_mesh(accelerator)
         self._handler, report_class = self._make_handler(accelerator)
         if not self._handler.is_stock:
             launch.check_device(accelerator)
             launch.check_sharding(accelerator)
-        self._check_sharded_workers()
+        self._check_fsdp_settings()
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
         self._patch_accelerator(accelerator, report_class)
@@ -144,23 +144,23 @@ class DecentralizedPlugin:
         shown = replace(self.settings, topology=self.topology)
         self.report = report_class(self._handler, shown, log_to_trackers(accelerator))
         if self.settings.auto:
-            from hf_decentral.plugin.auto import AutoTopology  # only such a run loads the planner
+            from hf_decentral.plugin.auto import TopologyChooser  # only such a run loads the planner
 
-            self.auto = AutoTopology(self.settings, self.workers, accelerator.is_main_process)
+            self.auto = TopologyChooser(self.settings, self.workers, accelerator.is_main_process)
             self.auto.on_choice = self._handler.tally.restart  # the first steps only measure
-        Wrapping(
+        AcceleratorPatches(
             accelerator, self._handler, self.average_parameters, self.check_agreement, self.auto, self.report
         )
         if self.axis is not None or not launch.is_sharded(accelerator):
             accelerator.save_state = partial(save_state, self)
             accelerator.load_state = partial(load_state, self)
-        self._preemption = LoopPreemption(accelerator)
+        self._preemption = LoopSignalHandler(accelerator)
         if accelerator.is_main_process and self.handler.replicas_differ:
             asked_for = self._topology_object is not None or self.settings.is_given("topology")
-            launch.warn_if_ineffective(accelerator, self.topology if asked_for else None)
+            launch.warn_of_ineffective_settings(accelerator, self.topology if asked_for else None)
 
     def _make_handler(self, accelerator: Accelerator) -> tuple[SyncHandler, type[RunReport]]:
-        """Return the handler of this run and the class of its report. Only that handler is imported."""
+        """Return the handler that synchronizes this run's workers, and the class of its final report."""
         run, processes, strategy = self.settings, accelerator.num_processes, self._strategy
         workers = processes if self.axis is None else int(self.axis.size())
         hosts = assign_training_hosts(run.hosts, processes)
@@ -202,14 +202,14 @@ class DecentralizedPlugin:
             check_same(subject, [repr(settings[subject]) for settings in every])
 
     def _measure_only(self, path: str) -> None:
-        """Replace the settings by a measuring run that writes a cluster file. Call it before ``attach``."""
+        """Make this run only measure the cluster and write the result to ``path``. Call before ``attach``."""
         forced: dict[str, Any] = {"topology": AUTO, "averaging": PLAIN, "order": "awc", "write_cluster": path}
         sources = dict(self.settings.sources) | dict.fromkeys(forced, "calibrate")
         forced |= dict.fromkeys(("algorithm", "period", "delay", "cluster"))
         self.settings = replace(self.settings, sources=tuple(sources.items()), **forced)
         self._topology_object = None
 
-    def _check_sharded_workers(self) -> None:
+    def _check_fsdp_settings(self) -> None:
         """Refuse settings that workers sharded by FSDP2 do not support."""
         if self.axis is None:
             return
@@ -271,7 +271,7 @@ class DecentralizedPlugin:
         return self.auto.accepts_topology(topology) if self.auto is not None else topology == self.topology
 
     def restore_choice(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
-        """Restore the choice of ``"auto"`` from a checkpoint, before its optimizers are loaded. Collective.
+        """Restore the topology that ``"auto"`` chose, before optimizer states are loaded. Collective.
 
         Args:
             optimizers: the saved optimizer states, in the order of ``prepare``.
@@ -300,7 +300,7 @@ class DecentralizedPlugin:
 
     @property
     def handles(self) -> list[Gossip]:
-        """The gossip handles of all optimizers that train prepared models, oldest first."""
+        """The ``Gossip`` objects that control each decentralized optimizer's communication, oldest first."""
         return self.handler.handles
 
     @property
@@ -311,14 +311,14 @@ class DecentralizedPlugin:
 
     @property
     def default_optimizer(self) -> str:
-        """The name of the algorithm's optimizer, or ``"accumadamw"``."""
+        """The optimizer name that the ``algorithm`` setting implies, or ``"accumadamw"`` without one."""
         algorithm = self.settings.build_algorithm()
         return "accumadamw" if algorithm is None else algorithm.optimizer
 
     def optimizer(
         self, model_or_params: nn.Module | Iterable[Any], name: str | None = None, **settings: Any
     ) -> Optimizer:
-        """Build an optimizer by name, with this run's ``accum`` and ``horizon``.
+        """Build an optimizer by name, passing it this run's ``accum`` and ``horizon`` settings.
 
         Args:
             model_or_params: a model (its norms and biases then get no weight decay), or parameters or groups.
@@ -377,14 +377,14 @@ class DecentralizedPlugin:
         return self.handler.exchanges(model)
 
     def distance(self) -> float:
-        """Return the consensus distance, the root mean square of ``||x_i - mean||``. Collective."""
+        """Return the root mean square distance of the workers' weights from their mean. Collective."""
         if not self.handler.measures_distance:
             return float("nan")
         return float(sum(handle.distance() ** 2 for handle in self.handles) ** 0.5)
 
     @property
     def sent_bytes(self) -> float:
-        """Bytes that this process has sent; for All-Reduce ``2 (n-1)/n`` times its gradients (a ring)."""
+        """Bytes that this process has sent; All-Reduce among n workers counts ``2 (n-1)/n`` per byte."""
         return self.handler.sent_bytes
 
     @property
@@ -394,19 +394,19 @@ class DecentralizedPlugin:
 
     @property
     def elastic(self) -> ElasticHandler | None:
-        """The handler of a run with a lighthouse; else None."""
+        """The synchronization handler of a fault-tolerant (lighthouse) run; None in any other run."""
         handler = self.handler
         return cast("ElasticHandler", handler) if self.settings.lighthouse else None
 
     @property
     def publishes(self) -> bool:
-        """Whether this is the main process; with a lighthouse, of the live host with the lowest slot."""
+        """Whether this process saves and logs: the main one, on the first live host of an elastic run."""
         return bool(self.accelerator.is_main_process) and self.handler.publishes
 
     def shard(self, dataset: Any) -> Any:
-        """Return this slot's share of a training DataLoader or data set; without a lighthouse, all of it.
+        """Return this host's share of a DataLoader or data set in an elastic run; otherwise all of it.
 
-        Prefer a loader, before ``prepare``: its batches are dealt after its sampler, as under DDP.
+        Prefer a loader, before ``prepare``: its batches are split after its sampler, as under DDP.
         """
         run, self._shard_was_called = self.settings, True
         if (slots := run.slots or 1) == 1:
@@ -418,7 +418,7 @@ class DecentralizedPlugin:
     def steps(
         self, total: int, start: int | None = None, same: Mapping[str, object] | None = None
     ) -> Iterator[int]:
-        """Yield the number of each optimizer step. After the last one all workers hold their mean.
+        """Yield the number of each optimizer step; after the last one, average all workers' weights.
 
         With a lighthouse it joins the run first, and starts at the step of the other hosts with their state:
         that of all prepared objects but loaders, and of those registered for checkpointing.
@@ -442,7 +442,7 @@ class DecentralizedPlugin:
     def batches(
         self, loader: Any, total: int, start: int | None = None, same: Mapping[str, object] | None = None
     ) -> Iterator[tuple[int, list[Any]]]:
-        """Yield each of :meth:`steps` with its micro-batches, over as many epochs of a loader as needed."""
+        """Yield ``(step, micro-batches)`` for each of :meth:`steps`, repeating the loader as needed."""
         if (self.settings.slots or 1) > 1 and not self._shard_was_called:
             warn_once("plugin.shard(loader) was not called, so all hosts may read the same rows.")
         steps = self.steps(total, start, same)

@@ -31,7 +31,7 @@ from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.engine.tally import Totals
 from hf_decentral.log import show
-from hf_decentral.plugin.figures import RunSummary, compute_figures, format_report
+from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link
 from hf_decentral.transport.processes import get_comm_device, locate_process, number_hosts
@@ -43,7 +43,7 @@ _unfinished: dict[RunReport, None] = {}
 
 
 class RunReport:
-    """Reports how a handler synchronizes the workers, and at the end the bytes and time that it took.
+    """Prints how the workers synchronize when a run starts, and the bytes and time spent when it ends.
 
     It keeps no model alive. A report that is not finished by then is finished when the process exits.
 
@@ -70,7 +70,7 @@ class RunReport:
         self._result: tuple[Figures, str] | None = None
 
     def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
-        """Print the start line and measure the link, at the first call; count steps from now. Collective.
+        """Start counting steps; the first call also announces the run and measures bandwidth. Collective.
 
         Args:
             sharding: what shards one model over all processes. Its traffic is unknown, so there is no report.
@@ -78,8 +78,8 @@ class RunReport:
         if not self._units and (handler := self._handler()) is not None:
             self._print_start_line(handler, model, device, sharding)
         if self._tally.remote is not None:
-            atexit.unregister(_finish_at_exit)
-            atexit.register(_finish_at_exit)
+            atexit.unregister(_finish_reports_at_exit)
+            atexit.register(_finish_reports_at_exit)
             _unfinished[self] = None
 
     def _print_start_line(
@@ -95,12 +95,12 @@ class RunReport:
             show(self._describe_run(workers, len(places), len(set(hosts)), sharding))
         if self._rank == 0 and self.remark:
             show(self.remark)
-        self._begin_counting(handler, device, hosts, everybody, counts=workers > 1 and not sharding)
+        self._start_traffic_accounting(handler, device, hosts, everybody, counts=workers > 1 and not sharding)
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         return describe_run(self._settings, workers, processes, hosts, sharding)
 
-    def _begin_counting(
+    def _start_traffic_accounting(
         self, handler: SyncHandler, device: torch.device, hosts: list[int], everybody: list[Any], counts: bool
     ) -> None:
         places, sizes, tokens = zip(*everybody, strict=True)
@@ -119,7 +119,9 @@ class RunReport:
         handler.stopwatch.on_gpu = device.type == "cuda"
         if self._unit == "host":
             with handler.translate_errors():
-                self._tally.link = measure_link(_average_, len(places), max(sizes), get_comm_device(device))
+                self._tally.link = measure_link(
+                    _all_reduce_mean_, len(places), max(sizes), get_comm_device(device)
+                )
 
     @property
     def hosts(self) -> int:
@@ -127,27 +129,27 @@ class RunReport:
         return len(set(self._units)) if self._unit == "host" else 1
 
     def discard(self) -> None:
-        """Forget the steps so far, as after an error."""
+        """Drop the steps counted so far without reporting them, as after an error."""
         self._tally.restart()
         self._result = None
         _unfinished.pop(self, None)
         if not _unfinished:
-            atexit.unregister(_finish_at_exit)
+            atexit.unregister(_finish_reports_at_exit)
 
     def figures(self) -> Figures:
-        """Return the figures that :meth:`finish` will report, on the first process; they stay fixed."""
+        """Return the run's time and traffic metrics on rank 0, cached for :meth:`finish` to report."""
         if self not in _unfinished or os.getpid() != self._pid:
             return {}
         if self._result is None:
             self._result = {}, ""
             with _suppress_errors():
                 if self._tally.totals().steps and (run := self._collect_summary()) is not None:
-                    figures = compute_figures(run)
+                    figures = compute_run_metrics(run)
                     self._result = figures, format_report(run, figures)
         return self._result[0]
 
     def finish(self, log: bool = True) -> Figures:
-        """Print the report of the steps since the last one, and return its figures, on the first process.
+        """On rank 0, print and return the time and traffic metrics of the steps since the last report.
 
         All processes should call it, but it is not collective, and it never raises.
         """
@@ -166,7 +168,7 @@ class RunReport:
         if self._rank:
             self._store.set(f"{self._round}/{self._rank}", json.dumps(asdict(own)))
             return None
-        everybody = {0: own} | self._read_others()
+        everybody = {0: own} | self._read_totals_of_other_ranks()
         self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})
         missing = sorted({unit for rank, unit in enumerate(self._units) if rank not in everybody})
         by_unit: dict[int, list[Totals]] = {}
@@ -182,7 +184,7 @@ class RunReport:
         return replace(run, note=note, is_complete=False)
 
     def _warn_of_skipped_steps(self, steps: dict[int, int]) -> None:
-        """Catch a skip after the last replica check. Unlike that check, this needs no collective."""
+        """Warn if All-Reduce processes took different numbers of optimizer steps, so their weights differ."""
         others = {rank: count for rank, count in steps.items() if count != steps[0]}
         if others and not self._replicas_differ:
             logger.warning(
@@ -191,7 +193,7 @@ class RunReport:
                 *(steps[0], ", ".join(f"process {rank} took {count}" for rank, count in others.items())),
             )
 
-    def _read_others(self) -> dict[int, Totals]:
+    def _read_totals_of_other_ranks(self) -> dict[int, Totals]:
         keys = {rank: f"{self._round}/{rank}" for rank in range(1, len(self._units))}
         deadline = time.monotonic() + _PATIENCE_SECONDS
         while not self._store.check(list(keys.values())) and time.monotonic() < deadline:
@@ -209,7 +211,7 @@ def _suppress_errors() -> Iterator[None]:
 
 
 def log_to_trackers(accelerator: Accelerator) -> Callable[[Figures], None]:
-    """Return a function that calls ``accelerator.log``, without keeping the Accelerator alive."""
+    """Return a function that logs metrics to the Accelerator's trackers, without keeping it alive."""
     trackers = accelerator.trackers
 
     def log(figures: Figures) -> None:
@@ -219,18 +221,18 @@ def log_to_trackers(accelerator: Accelerator) -> Callable[[Figures], None]:
     return log
 
 
-def _average_(values: Tensor) -> None:
+def _all_reduce_mean_(values: Tensor) -> None:
     dist.all_reduce(values)
     values.div_(dist.get_world_size())
 
 
 def finish_reports() -> None:
-    """Finish the reports of all runs of this process; see :meth:`RunReport.finish`."""
+    """Print the end-of-run report of every run in this process that has not printed it yet."""
     for report in list(_unfinished):
         report.finish()
 
 
-def _finish_at_exit() -> None:
-    """Finish the reports at exit, unless an error ended the process."""
+def _finish_reports_at_exit() -> None:
+    """Print the pending end-of-run reports when the process exits, unless an error ended it."""
     if not hasattr(sys, "last_value"):
         finish_reports()

@@ -12,7 +12,7 @@ _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
 
 
 def describe_run(run: Settings, workers: int, processes: int, hosts: int, sharding: str = "") -> str:
-    """Return the start line.
+    """Return the line printed at the start of a run: its workers and hosts, and how they synchronize.
 
     Args:
         sharding: what shards one model over all processes, such as ``FSDP``.
@@ -27,13 +27,13 @@ def describe_run(run: Settings, workers: int, processes: int, hosts: int, shardi
 
 
 def format_start_line(sentence: str, run: Settings) -> str:
-    """Return the sentence with the prefix, and with the settings that it does not mention."""
-    changed = ", ".join(_list_changes(run))
+    """Return ``sentence`` as a run's first log line, with the package name and non-default settings added."""
+    changed = ", ".join(_list_non_default_settings(run))
     return f"{PREFIX} {sentence}." + (f" Settings: {changed}." if changed else "")
 
 
 def describe_strategy(strategy: Strategy, several_hosts: bool) -> str:
-    """Return what the workers do, as the predicate of a sentence."""
+    """Return a phrase for how the workers synchronize, such as ``"gossip on ring"``."""
     if not strategy.gossips:
         return _describe_all_reduce(strategy, several_hosts)
     gossip = f"gossip on {strategy.gossip_topology}" + (" (yet to be chosen)" if strategy.is_auto else "")
@@ -52,8 +52,8 @@ def _describe_all_reduce(strategy: Strategy, several_hosts: bool) -> str:
     return plain if name == PLAIN else f"average gradients by All-Reduce in {name}"
 
 
-def _list_changes(run: Settings) -> list[str]:
-    """List what the user set to another value than its default, and the sentence does not show."""
+def _list_non_default_settings(run: Settings) -> list[str]:
+    """Return ``name=value`` for each non-default setting that the run's first log line would not show."""
     changes = []
     for name, source in run.sources:
         value = getattr(run, name)

@@ -38,18 +38,20 @@ Choices = tuple[list[str], list[str] | None]
 
 
 def build_idle_topology(name: str, workers: int) -> Topology:
-    """Return the topology of a trial, in which no worker communicates."""
+    """Return a topology in which no worker communicates, used while ``"auto"`` times the first steps."""
     return Topology.cycle(name, [Round.identity(workers)])
 
 
-class Trial:
+class TimingTrial:
     """Times the first steps of one decentralized optimizer, until a topology is chosen.
 
     ``after`` is called on all workers after each step of the trial. ``choices`` caches the topologies and
     averaging methods that this optimizer supports.
     """
 
-    def __init__(self, optimizer: Optimizer, model: nn.Module | None, after: Callable[[Trial], None]) -> None:
+    def __init__(
+        self, optimizer: Optimizer, model: nn.Module | None, after: Callable[[TimingTrial], None]
+    ) -> None:
         self.optimizer = optimizer
         self.handle: Gossip = gossip(optimizer)
         self.timer: StepTimer | None = None
@@ -64,12 +66,12 @@ class Trial:
 
     @property
     def is_active(self) -> bool:
-        """Whether the optimizer is still in its trial, and so sends nothing."""
+        """Whether the optimizer has no topology yet, and so does not communicate."""
         return is_auto(self.handle.topology.name)
 
     @property
     def steps_past_end(self) -> int:
-        """The number of steps since the end of the trial; negative before it."""
+        """The number of steps since the timed first steps ended; negative while they last."""
         if self._first_step is None:
             return -TRIAL_STEPS
         # A resumed trial ends at its original step, unless that leaves too few steps to time.
@@ -82,11 +84,11 @@ class Trial:
 
     @property
     def parameter_bytes(self) -> int:
-        """The bytes of the trained parameters."""
+        """The total size in bytes of the parameters that the optimizer trains."""
         return count_trained_bytes(self.optimizer)
 
     def start_timing(self, steps: int = TRIAL_STEPS) -> None:
-        """Start timing, for a trial of ``steps`` steps from the next one."""
+        """Start timing the optimizer's next ``steps`` steps."""
         self.stop_timing()
         self._first_step, self._length = None, steps
         self.timer = StepTimer(self.optimizer, self.model)
@@ -121,10 +123,10 @@ class Trial:
         self._on_step(self)
 
 
-def measure_trial(
-    trial: Trial, hosts: tuple[int, ...], methods: Sequence[str], gradients: bool = False
+def measure_cluster_after_trial(
+    trial: TimingTrial, hosts: tuple[int, ...], methods: Sequence[str], gradients: bool = False
 ) -> Measurements:
-    """Gather the step times of a trial, then measure the links and the codecs of ``methods``. Collective.
+    """Gather all workers' step times, then measure the network and compression ``methods``. Collective.
 
     Args:
         gradients: also time the quantizers of All-Reduce.
@@ -152,8 +154,8 @@ def measure_trial(
     )
 
 
-def describe_trial(trial: Trial, measurements: Measurements) -> Measured:
-    """Return the cluster description for the measurements of a trial.
+def describe_measured_cluster(trial: TimingTrial, measurements: Measurements) -> Measured:
+    """Convert raw step and network measurements to the cluster description that the planner reads.
 
     Raises:
         SettingsError: a worker has timed no step.

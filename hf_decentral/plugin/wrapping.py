@@ -36,11 +36,11 @@ from hf_decentral.plugin.launch import is_sharded
 from hf_decentral.plugin.report import RunReport
 
 if TYPE_CHECKING:
-    from hf_decentral.plugin.auto import AutoTopology
+    from hf_decentral.plugin.auto import TopologyChooser
 
 
-class Wrapping:
-    """Replaces methods of one Accelerator by versions that call a handler.
+class AcceleratorPatches:
+    """Patches one Accelerator's methods so that they synchronize the workers through ``handler``.
 
     Optimizers are registered with the handler at the end of ``prepare``, when models are on their device. One
     that was not prepared, but trains a prepared model, is registered at its first step.
@@ -58,7 +58,7 @@ class Wrapping:
         handler: SyncHandler,
         average_parameters: Callable[[], None],
         check_agreement: Callable[[], None],
-        auto: AutoTopology | None,
+        auto: TopologyChooser | None,
         report: RunReport,
     ) -> None:
         self._accelerator, self._handler = accelerator, handler
@@ -72,7 +72,7 @@ class Wrapping:
             names += ["get_state_dict", "save_model"]
         if handler.replicas_differ:
             names += ["join_uneven_inputs", "wait_for_everyone"]
-            _get_step_watchers()[self] = None
+            _get_patches_notified_of_steps()[self] = None
         self._original = {name: getattr(accelerator, name) for name in names}
         for name in names:
             setattr(accelerator, name, getattr(self, f"_{name}"))
@@ -80,7 +80,9 @@ class Wrapping:
     def _prepare(self, *args: Any, **kwargs: Any) -> Any:
         has_model = any(isinstance(item, nn.Module) for item in args)
         if has_model:
-            self._begin_run(nn.ModuleList(item for item in args if isinstance(item, nn.Module)))
+            self._check_settings_and_start_report(
+                nn.ModuleList(item for item in args if isinstance(item, nn.Module))
+            )
         self._depth += 1
         try:
             sharded = has_model and self._handler.config.mesh is not None
@@ -88,17 +90,17 @@ class Wrapping:
                 result = self._original["prepare"](*args, **kwargs)
         finally:
             self._depth -= 1
-        self._register_prepared()
+        self._register_prepared_objects()
         return result
 
-    def _begin_run(self, model: nn.Module) -> None:
+    def _check_settings_and_start_report(self, model: nn.Module) -> None:
         self._check_agreement()
         sharding = is_sharded(self._accelerator) if self._handler.config.mesh is None else ""
         self._report.start(model, self._accelerator.device, sharding)
 
     @contextmanager
     def _shard_within_worker(self) -> Iterator[None]:
-        """Let Accelerate shard a model over the devices of its worker only. Collective."""
+        """Make FSDP2 shard each replica over its own devices only, inside this context. Collective."""
         accelerator = self._accelerator
         policy = accelerator.state.fsdp_plugin.mixed_precision_policy
         if not self._handler.takes_over_fsdp(getattr(policy, "reduce_dtype", None)):
@@ -116,7 +118,7 @@ class Wrapping:
 
     def _prepare_optimizer(self, *args: Any, **kwargs: Any) -> Any:
         prepared = self._original["prepare_optimizer"](*args, **kwargs)
-        self._register_prepared()
+        self._register_prepared_objects()
         return prepared
 
     @_disable_dynamo
@@ -130,10 +132,10 @@ class Wrapping:
     ) -> Any:
         accelerator, handler = self._accelerator, self._handler
         if not evaluation_mode and not self._depth:
-            self._begin_run(model)
+            self._check_settings_and_start_report(model)
         wraps = handler.reduces_gradients and not evaluation_mode
         if wraps and handler.config.workers > 1 and not is_sharded(accelerator):
-            self._allow_wrapping(model)
+            self._allow_ddp_wrapping(model)
         own = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
         if wraps and not handler.is_stock:
             accelerator.ddp_handler = ddp_kwargs(handler, own, model)
@@ -148,30 +150,30 @@ class Wrapping:
             self._new_models.append(prepared)
             if not handler.is_stock and not hasattr(prepared, "no_sync"):  # loops written for DDP call it
                 prepared.no_sync = nullcontext
-        self._register_prepared()
+        self._register_prepared_objects()
         return prepared
 
-    def _allow_wrapping(self, model: nn.Module) -> None:
-        """Let Accelerate wrap a model that was prepared for evaluation, or each worker would train alone."""
+    def _allow_ddp_wrapping(self, model: nn.Module) -> None:
+        """Clear the "already prepared" mark of an evaluated model, so that Accelerate wraps it in DDP."""
         if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
             return
         if vars(model).pop("_is_accelerate_prepared", False) and model in self._accelerator._models:
             self._accelerator._models.remove(model)
 
-    def _register_prepared(self) -> None:
-        """Pass what was prepared to the handler. Collective."""
+    def _register_prepared_objects(self) -> None:
+        """Register newly prepared models and optimizers with the synchronization handler. Collective."""
         if self._depth:
             return
         for prepared in self._accelerator._optimizers:
             if self._register_optimizer(prepared.optimizer) and prepared.scaler is not None:
-                self._report_overflows(prepared)
+                self._add_overflow_hook(prepared)
         new, self._new_models = self._new_models, []
         for model in new:
             if model not in self._handler.models:
                 self._handler.prepare_model(model)
 
     def _register_optimizer(self, optimizer: Optimizer) -> bool:
-        """Pass an optimizer to the handler, and return whether that decentralized it."""
+        """Register an optimizer with the synchronization handler; return True if this made it gossip."""
         if optimizer in self._handler.optimizers:
             return False
         before, models = find_handle(optimizer), self._accelerator._models
@@ -184,8 +186,8 @@ class Wrapping:
             self._auto.watch(optimizer, find_trained_models(optimizer, models)[0], largest)
         return True
 
-    def _report_overflows(self, prepared: AcceleratedOptimizer) -> None:
-        """Set ``step_was_skipped``, which Accelerate infers from ``step()`` not being called.
+    def _add_overflow_hook(self, prepared: AcceleratedOptimizer) -> None:
+        """Add a hook that sets the optimizer's ``step_was_skipped`` after a gradient overflow.
 
         Schedulers and step counters branch on it, so it is set only where all workers skip together.
         """
@@ -198,8 +200,8 @@ class Wrapping:
 
         prepared.optimizer.register_step_pre_hook(mark_skipped)
 
-    def _before_first_step(self, optimizer: Optimizer) -> None:
-        """Register an optimizer that was not prepared; under DDP, too, its steps would be synchronized."""
+    def _register_unprepared_optimizer(self, optimizer: Optimizer) -> None:
+        """Register an optimizer that bypassed ``prepare()``, so that its steps are synchronized as in DDP."""
         if optimizer in self._handler.optimizers:
             return  # the script has removed its handle
         if any(prepared.optimizer is optimizer for prepared in self._accelerator._optimizers):
@@ -283,7 +285,7 @@ def choose_bucket_mb(handler: SyncHandler, model: nn.Module) -> float | None:
 def ddp_kwargs(
     handler: SyncHandler, own: DistributedDataParallelKwargs | None, model: nn.Module
 ) -> DistributedDataParallelKwargs:
-    """Return the user's ``own`` DDP arguments, extended to pass the wrapped model to the handler."""
+    """Return the user's DDP arguments ``own``, extended so that ``handler`` installs its comm hook."""
     averaging = handler.config.averaging
     size = choose_bucket_mb(handler, model)
     own = own or DistributedDataParallelKwargs()
@@ -304,25 +306,25 @@ def ddp_kwargs(
 
 
 @cache
-def _get_step_watchers() -> weakref.WeakKeyDictionary[Wrapping, None]:
-    """Return the wrappings that are told of every optimizer's first step in this process.
+def _get_patches_notified_of_steps() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
+    """Return the weak registry of Accelerator patches to notify when an unregistered optimizer steps.
 
     One hook serves all and stays: garbage collection could remove it while torch iterates over the hooks.
     """
-    wrappings: weakref.WeakKeyDictionary[Wrapping, None] = weakref.WeakKeyDictionary()
+    wrappings: weakref.WeakKeyDictionary[AcceleratorPatches, None] = weakref.WeakKeyDictionary()
 
     @_disable_dynamo
     def register_new_optimizer(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         for wrapping in list(wrappings):
             if find_handle(optimizer) is None and not _is_nested_step(find_step_frame()):
-                wrapping._before_first_step(optimizer)
+                wrapping._register_unprepared_optimizer(optimizer)
 
     register_optimizer_step_pre_hook(register_new_optimizer)
     return wrappings
 
 
 def _is_nested_step(step: FrameType) -> bool:
-    """Return whether this frame of ``step()`` runs inside another optimizer's, which gossips for both."""
+    """Return whether the ``step()`` call with this stack frame runs inside another optimizer's ``step()``."""
     below = step.f_back
     while below is not None and below.f_code is not step.f_code:
         below = below.f_back

@@ -7,9 +7,9 @@ from hf_decentral.trainer.arguments import (
     DecentralizedTrainingArguments,
 )
 from hf_decentral.trainer.trainers import DecentralizedSeq2SeqTrainer, DecentralizedTrainer
-from hf_decentral.trainer.upstream import check_overrides
+from hf_decentral.trainer.upstream import check_overridden_methods_exist
 
-check_overrides()
+check_overridden_methods_exist()
 
 __all__ = [
     "DecentralizedSeq2SeqTrainer",

@@ -56,7 +56,7 @@ class DecentralizedArguments(SettingFlags):
     )
 
     def __post_init__(self) -> None:
-        adopt_optimizer(self)
+        use_algorithm_optimizer(self)
         name = parse_optimizer_name(self.optim)
         resolve_arguments(self)  # reject conflicting settings early
         if not getattr(self, "use_cpu", False):
@@ -96,8 +96,8 @@ def _get_optimizer_name(optim: Any) -> str:
     return str(getattr(optim, "value", optim))  # transformers may hold a member of its enumeration
 
 
-def adopt_optimizer(args: Any) -> None:
-    """Replace the default ``--optim`` by the algorithm's own; warn, since the user may have typed it."""
+def use_algorithm_optimizer(args: Any) -> None:
+    """Replace the default ``--optim`` by the optimizer that ``--algorithm`` implies, and warn of it."""
     run = resolve_settings(read_flags(args))
     algorithm = run.build_algorithm()
     if algorithm is None or _get_optimizer_name(args.optim) != str(TrainingArguments.default_optim):
@@ -120,14 +120,17 @@ def warn_if_optim_unused(args: Any, script_optimizer: Any) -> None:
         warn_once(f"--optim {args.optim} is not used: the script passes its own optimizer to the Trainer.")
 
 
-def may_revert_optimizer(args: Any) -> bool:
-    """Return whether an algorithm has replaced the default optimizer by one that cannot read its state."""
+def replaced_default_optimizer(args: Any) -> bool:
+    """Return whether ``--algorithm`` replaced the default AdamW by an optimizer with incompatible state."""
     name = _get_optimizer_name(args.optim)
     return name == getattr(args, "_adopted_optim", None) and "amsgrad" not in table.list_settings(name)
 
 
-def revert_optimizer(args: Any) -> None:
-    """Switch back to the default optimizer, which release c773a21 used for such algorithms."""
+def revert_to_default_optimizer(args: Any) -> None:
+    """Switch ``--optim`` back to the default AdamW, to resume a checkpoint that holds AdamW's state.
+
+    Release c773a21 trained with AdamW even if ``--algorithm`` implied another optimizer.
+    """
     warn_once(
         f"The checkpoint holds the state of AdamW, which replaces --optim {_get_optimizer_name(args.optim)}."
     )
@@ -187,7 +190,7 @@ def resolve_arguments(args: TrainingArguments) -> Settings:
 
 
 def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
-    """Return an unattached plugin for these training arguments."""
+    """Return a ``DecentralizedPlugin`` for these training arguments, not yet attached to an Accelerator."""
     plugin = DecentralizedPlugin(**read_flags(args))
     plugin.settings = resolve_arguments(args)
     return plugin

@@ -29,7 +29,7 @@ class StepTimer(TrainerCallback):
             self._running = True
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Pause before an evaluation or checkpoint; not for a log entry, since pausing waits for gossip."""
+        """Pause the timer before an evaluation or checkpoint; before a log entry, only update its totals."""
         if self._running and (control.should_evaluate or control.should_save or control.should_training_stop):
             self.meter.stop(state.global_step)
             self._running = False
@@ -37,7 +37,7 @@ class StepTimer(TrainerCallback):
             self.meter.lap(state.global_step)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Pause before an epoch's evaluation or checkpoint."""
+        """Pause the timer before the evaluation or checkpoint at the end of an epoch."""
         self.on_step_end(args, state, control)
 
 
@@ -57,7 +57,7 @@ class WorkerMetrics:
         self._shares, self._steps = [], 0
 
     def record_tokens(self, counts: list[int]) -> None:
-        """Record the workers' tokens in a step: the Trainer scales each one's loss by its share of them."""
+        """Record each worker's token count in a step, to undo the Trainer's token weighting of its loss."""
         shares = [len(counts) * count / (sum(counts) or 1) for count in counts]
         self._shares = [a + b for a, b in zip_longest(self._shares, shares, fillvalue=0.0)]
         self._steps += 1
@@ -83,8 +83,8 @@ class WorkerMetrics:
         return metrics
 
 
-class Consensus:
-    """Swaps the mean of all workers into a model; nested contexts average only once."""
+class WeightAverager:
+    """Loads the average of all workers' weights into a model, skipping it if they are already equal."""
 
     def __init__(self, plugin: DecentralizedPlugin) -> None:
         self._plugin = plugin
@@ -95,11 +95,11 @@ class Consensus:
 
     @contextmanager
     def averaged(self, model: nn.Module, operation: str) -> Iterator[None]:
-        """Hold the mean in the model inside this context. Collective, unless workers are already equal."""
+        """Give the model the workers' average weights in this context. Collective unless already equal."""
         if (
             self._inside
             or not self._plugin.exchanges_parameters(model)
-            or self._synchronized == _get_versions(model)
+            or self._synchronized == _get_parameter_versions(model)
         ):
             yield
             return
@@ -119,10 +119,10 @@ class Consensus:
         self.mark_synchronized(model)
 
     def mark_synchronized(self, model: nn.Module | None) -> None:
-        """Record that all workers now have this model's weights; None clears that when training starts."""
-        self._synchronized = None if model is None else _get_versions(model)
+        """Record that all workers hold the same weights in ``model``; None clears the record."""
+        self._synchronized = None if model is None else _get_parameter_versions(model)
 
 
-def _get_versions(model: nn.Module) -> tuple[int, ...]:
+def _get_parameter_versions(model: nn.Module) -> tuple[int, ...]:
     """Return the parameters' version counters, which change with every in-place update."""
     return tuple(p._version for p in model.parameters())

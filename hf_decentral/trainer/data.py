@@ -50,7 +50,7 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
 
 
 def average_over_shard_group(items: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
-    """Return the mean item count over the shard group, whose gradients FSDP2 averages. Collective there."""
+    """Average a token count over the processes that share one FSDP2 replica. All of them must call it."""
     group = accelerator.torch_device_mesh["dp_shard_cp"].get_group()
     total = items.to(accelerator.device, torch.float32)
     dist.all_reduce(total, group=group)
@@ -59,10 +59,10 @@ def average_over_shard_group(items: torch.Tensor, accelerator: Accelerator) -> t
 
 def check_same_eval_data(loader: Any, gather: Gather) -> None:
     """Check that all workers evaluate data of the same size, which Accelerate shards. Collective."""
-    check_same("the data to evaluate", gather(_describe_size(loader)))
+    check_same("the data to evaluate", gather(_describe_loader_size(loader)))
 
 
-def _describe_size(loader: Any) -> str:
+def _describe_loader_size(loader: Any) -> str:
     if not has_length(loader):
         return "batches of unknown number"
     batches = f"{len(loader)} batch{'es' * (len(loader) != 1)}"
@@ -70,8 +70,8 @@ def _describe_size(loader: Any) -> str:
     return batches + rows
 
 
-def agree_on_schedule(gather: Gather, schedule: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return the schedule of the worker with the fewest batches, on all workers. Collective.
+def agree_on_step_counts(gather: Gather, schedule: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the epoch and step counts of the worker with the fewest batches, on all workers. Collective.
 
     A schedule is what ``Trainer.set_initial_training_values`` returns: epochs, steps in an epoch, examples,
     training samples, batch size, batches in an epoch, steps.
@@ -136,7 +136,7 @@ class StreamEndGuard:
         return []
 
 
-def find_stream_position(checkpoint: str, accumulation: int, max_steps: int) -> tuple[int, int]:
+def find_stream_resume_position(checkpoint: str, accumulation: int, max_steps: int) -> tuple[int, int]:
     """Return the epoch at which a run on a stream resumes, and how many of its batches to skip.
 
     On data of unknown length the stock Trainer counts all steps as part of the first epoch, so a run that
@@ -177,8 +177,8 @@ def ensure_even_split(data: Any, workers: int) -> Any:
     return RowShardedStream(data) if uneven else data
 
 
-def warn_if_epochs_changed(state: Any, per_epoch: int) -> None:
-    """Warn if a run that is counted in epochs resumes with another number of steps in each."""
+def warn_if_epoch_length_changed(state: Any, per_epoch: int) -> None:
+    """Warn if a resumed run has a different number of steps per epoch than its checkpoint had."""
     step, epoch = state.global_step, state.epoch or 0
     if state.is_local_process_zero and abs(epoch * per_epoch - step) > 1:
         logger.warning(

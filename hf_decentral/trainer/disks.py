@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.checkpoint.disks import announce_disks, find_writers, stage_files
+from hf_decentral.checkpoint.disks import announce_disks, find_writers, write_files_atomically
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.saving import save_on_any_rank
@@ -17,14 +17,14 @@ from hf_decentral.trainer.upstream import TrainerMixin
 logger = logging.getLogger(__name__)
 
 
-class SavesOnEachDisk(TrainerMixin):
+class PerDiskSaveMixin(TrainerMixin):
     """A Trainer mixin that saves once per disk, whereas the stock Trainer decides by rank."""
 
     plugin: DecentralizedPlugin
     _writers: list[int] | None = None  # the first process of each disk; None leaves it to the stock Trainer
     _in_checkpoint = False
 
-    def _find_disks(self) -> None:
+    def _find_checkpoint_writer_ranks(self) -> None:
         """Find the ranks that write to ``output_dir``, one for each disk. Collective."""
         plugin, folder = self.plugin, str(self.args.output_dir)
         if plugin.processes == 1:
@@ -46,7 +46,7 @@ class SavesOnEachDisk(TrainerMixin):
         return len(self._writers or ()) > 1
 
     @contextmanager
-    def _saving_by_disk(self) -> Iterator[None]:
+    def _enable_saving_on_writer_ranks(self) -> Iterator[None]:
         """Make ``args.should_save`` true on the first process of each disk, and on no other."""
         args = self.args
         args_class: Any = type(args)
@@ -67,14 +67,14 @@ class SavesOnEachDisk(TrainerMixin):
         """Run ``_save_checkpoint``, including a subclass's, with one writing rank per disk."""
         self._in_checkpoint = True
         try:
-            with self._saving_by_disk():
+            with self._enable_saving_on_writer_ranks():
                 save(*args, **kwargs)
         finally:
             self._in_checkpoint = False
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         """Finish training, so that the final cleanup of ``save_total_limit=1`` runs on every disk."""
-        with self._saving_by_disk():
+        with self._enable_saving_on_writer_ranks():
             return super()._finalize_training(*args, **kwargs)
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
@@ -88,7 +88,9 @@ class SavesOnEachDisk(TrainerMixin):
             stack.enter_context(save_on_any_rank(plain))
             if args.process_index > 0 and not self._in_checkpoint:
                 # Other hosts may write to this folder too, and save_model() need not be collective.
-                output_dir = str(stack.enter_context(stage_files(Path(output_dir or str(args.output_dir)))))
+                output_dir = str(
+                    stack.enter_context(write_files_atomically(Path(output_dir or str(args.output_dir))))
+                )
             if state_dict is None and not self.plugin.handler.is_stock:
                 state_dict = plain.state_dict()
             super()._save(output_dir, state_dict)

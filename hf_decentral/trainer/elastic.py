@@ -20,7 +20,7 @@ from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.configs import describe_rows, digest
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.errors import LeftBehind
-from hf_decentral.plugin.dealing import check_indexed, deal_batches, shard_dataset
+from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import unsupported
 from hf_decentral.trainer.saving import RESUME_LATEST
 
@@ -46,25 +46,25 @@ _PROGRESS = ("global_step", "epoch", "log_history", "best_metric", "total_flos",
 _trained_in: set[str] = set()  # folders whose earlier results are this process's own
 
 
-class _HostAgreement(TrainerCallback):
-    """Keeps hosts consistent at evaluations and checkpoints, which each of them runs alone."""
+class _HostSyncCallback(TrainerCallback):
+    """A callback that keeps the hosts of an elastic run consistent, though each evaluates and saves alone."""
 
     def __init__(self, handler: ElasticHandler, is_evaluation_scheduled: Callable[[], bool]) -> None:
         self._handler, self._is_evaluation_scheduled = handler, is_evaluation_scheduled
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
-        """Average the metric over hosts, so that early stopping and plateau schedules agree."""
+        """Average ``metric_for_best_model`` over hosts, so that early stopping and LR schedules agree."""
         name = f"eval_{str(args.metric_for_best_model).removeprefix('eval_')}"
         if self._handler.joined and name in metrics and self._is_evaluation_scheduled():
             metrics[name] = self._handler.mean(float(metrics[name]))
 
     def on_save(self, *_: Any, **__: Any) -> None:
-        """Compare the hosts' weights in the next step."""
+        """Request a check, in the next step, that the hosts' weights are still equal."""
         self._handler.request_replica_check()
 
 
-class ElasticTraining:
-    """Wraps a Trainer's methods so that it can join a run at any step, without leaving ``train``.
+class ElasticTrainerPatches:
+    """Patches a Trainer so that its host can join or rejoin a fault-tolerant run at any step.
 
     Each wrapper is named after the method that it wraps, and takes that method as its first argument.
     """
@@ -81,24 +81,26 @@ class ElasticTraining:
         self._resume: Any = None
         self._saved = self._epoch = 0
         self._rows: dict[str, str] = {}
-        trainer.callback_handler.callbacks.insert(0, _HostAgreement(handler, self._is_evaluation_scheduled))
+        trainer.callback_handler.callbacks.insert(
+            0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
+        )
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
     def _train(
         self, train: Method, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        """Train in this slot's folder, and leave the run afterwards."""
+        """Run ``train`` with this host's own output folder, and leave the group of hosts afterwards."""
         trainer, handler = self._trainer, self._handler
         if trial is not None:
             raise unsupported("a hyperparameter search", "all hosts train one model")
         self._slot_checkpoints.recover(trainer.args.process_index, handler.gather)
-        self._resume, self._saved = resume_from_checkpoint, self._find_saved_step()
+        self._resume, self._saved = resume_from_checkpoint, self._find_last_saved_step()
         if resume_from_checkpoint in RESUME_LATEST:
             # A restarted host may have none, and the run may have begun without a lighthouse.
             latest = self._slot_checkpoints.find_latest(self._checkpoints)
             resume_from_checkpoint = str(latest) if latest else None
-        check_indexed(trainer.train_dataset)
+        check_dataset_is_indexable(trainer.train_dataset)
         trainer.args.output_dir = self._slot_folder
         try:
             self._rows = describe_rows(trainer.train_dataset)
@@ -114,10 +116,10 @@ class ElasticTraining:
         return result
 
     def _get_train_dataloader(self, build: Method) -> Any:
-        """Return this slot's share of the batches that DDP would read."""
+        """Return a training loader with this host's share of the batches that DDP would read."""
         trainer, config = self._trainer, self._handler.elastic
         seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
-        loader = deal_batches(
+        loader = build_sharded_loader(
             build, trainer.accelerator, trainer.plugin.settings, lambda: seed, lambda: self._epoch
         )
         if loader is not None:
@@ -140,12 +142,12 @@ class ElasticTraining:
         return loader
 
     def _init_training_state(self, init: Method, *args: Any, **kwargs: Any) -> tuple[int, int]:
-        """Start the loop at epoch 0: the position in the data follows from the step at which it joins."""
+        """Initialize the Trainer's state at epoch 0; joining the other hosts later sets the data position."""
         init(*args, **kwargs)
         return 0, 0
 
     def _run_epoch(self, run_epoch: Method, **loop: Any) -> None:
-        """Join if necessary, then run the rest of the epoch from the other hosts' step."""
+        """Join the other hosts if not yet joined, then train from their step to the end of the epoch."""
         trainer = self._trainer
         while True:
             if not self._handler.joined:
@@ -166,7 +168,7 @@ class ElasticTraining:
                 logger.warning("%s Joining again.", str(error).splitlines()[0])
 
     def _join_run(self, loader: Any) -> None:
-        """Join the run, and take over its step and state."""
+        """Join the hosts that are already training, and take over their step and training state."""
         trainer, state = self._trainer, self._trainer.state
         objects = {"the scheduler": trainer.lr_scheduler, "the Trainer": self}
         if trainer.accelerator.scaler is not None:
@@ -188,8 +190,8 @@ class ElasticTraining:
         trainer._globalstep_last_logged = step
         trainer._tr_loss.zero_()
 
-    def _find_saved_step(self) -> int:
-        """Return the last step that an earlier launch saved in this slot; 1 for a model without checkpoints.
+    def _find_last_saved_step(self) -> int:
+        """Return the step of this host's last checkpoint from an earlier launch; 1 if only a model exists.
 
         Launchers restart hosts, and a script that looks for checkpoints in output_dir misses these.
         """
@@ -200,7 +202,7 @@ class ElasticTraining:
         return max(self._slot_checkpoints.list_complete(), default=int(has_model))
 
     def _get_batch_samples(self, get: Method, *args: Any, **kwargs: Any) -> Any:
-        """Normalize the loss by the tokens of all hosts, as under DDP."""
+        """Return a step's batches, and a token count averaged over hosts to normalize the loss as in DDP."""
         trainer, handler = self._trainer, self._handler
         handler.begin_step(trainer.state.global_step)
         if trainer.state.global_step + 1 == trainer.state.max_steps:
@@ -214,14 +216,14 @@ class ElasticTraining:
         return batches, tokens
 
     def _training_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
-        """Log the mean loss of all hosts, as under DDP."""
+        """Run a training step, and return the mean loss of all hosts under All-Reduce, as DDP logs it."""
         if not isinstance(handler := self._handler, ElasticAllReduce):
             return step(*args, **kwargs)
         handler.loss_offset = 0.0
         return step(*args, **kwargs) + handler.loss_offset
 
     def _load_rng_state(self, load: Method, checkpoint: str | None) -> None:
-        """Skip the saved random state: joining seeds the generators by slot and step."""
+        """Skip loading the saved random state: a joining host is seeded from its index and the step."""
 
     def _finalize_training(self, finalize: Method, *args: Any, **kwargs: Any) -> Any:
         if self._handler.joined:
@@ -240,7 +242,7 @@ class ElasticTraining:
             return evaluate(*args, **kwargs)
 
     def _is_evaluation_scheduled(self) -> bool:
-        """Return whether the schedule has an evaluation now; a host that stops early adds one of its own."""
+        """Return whether all hosts evaluate at this step, rather than only one that is stopping early."""
         state, strategy = self._trainer.state, self._trainer.args.eval_strategy
         if strategy == "steps" and state.global_step % state.eval_steps == 0:
             return True
@@ -249,7 +251,7 @@ class ElasticTraining:
     _predict = _evaluate
 
     def _save_model(self, save: Method, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
-        """Save the model; only the publishing host writes outside its slot, since hosts may share a disk."""
+        """Save the model; all but the first live host save to their own folder, as they may share a disk."""
         wanted = output_dir or self._output
         if not self._handler.publishes and not Path(wanted).is_relative_to(self._slot_folder):
             logger.warning(
@@ -266,7 +268,7 @@ class ElasticTraining:
         return {type(held).__name__: held for held in callbacks if isinstance(held, ExportableState)}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the progress, and the state of callbacks such as early stopping."""
+        """Return the Trainer's progress and its callbacks' state, to send to a host that joins."""
         callbacks = {
             name: held.state().get("attributes", {}) for name, held in self._get_stateful_callbacks().items()
         }

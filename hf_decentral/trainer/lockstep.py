@@ -63,12 +63,12 @@ def make_checked_gather(plugin: DecentralizedPlugin, operation: str) -> Gather:
     return gather
 
 
-class AgreedCallbacks(CallbackHandler):
-    """A callback handler that applies each worker's control flags on all workers.
+class SyncedCallbackHandler(CallbackHandler):
+    """A callback handler that makes all workers stop, save, evaluate or log if one's callback asks to.
 
-    Workers communicate only after events that a user's callback handles. Those of transformers decide alike
-    everywhere, except early stopping, which may see a worker's own metrics. ``consensus`` returns a context
-    in which the model holds the saved mean.
+    Workers communicate only after events that a user's callback handles. The callbacks of transformers decide
+    alike everywhere, except early stopping, which may see a worker's own metrics. ``consensus`` returns a
+    context in which the model holds the workers' average weights, as they were saved.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class AgreedCallbacks(CallbackHandler):
         self._in_collective_block = False
 
     @contextmanager
-    def collective_block(self) -> Iterator[None]:
+    def allow_callback_collectives(self) -> Iterator[None]:
         """Mark a block that all workers enter, so that its log, evaluate and save events may communicate."""
         before, self._in_collective_block = self._in_collective_block, True
         try:
@@ -123,7 +123,7 @@ class AgreedCallbacks(CallbackHandler):
         return any(method is not TrainerCallback.on_save for method in methods)
 
     def _sync_control_flags(self, control: Any) -> None:
-        """Set each control flag that any worker has set. Collective."""
+        """Set each ``TrainerControl`` flag, such as ``should_save``, that any worker has set. Collective."""
         flags = {flag for flag in _FLAGS if getattr(control, flag)} | self._deferred_flags
         self._deferred_flags = set()
         for flag in set().union(*self._gather(flags)):
@@ -131,7 +131,7 @@ class AgreedCallbacks(CallbackHandler):
 
     def _list_events_to_sync(self) -> set[str]:
         """Return the events after which this worker's callbacks may disagree with the other workers'."""
-        independent = [kind for kind in map(type, self.callbacks) if not _decides_alike(kind)]
+        independent = [kind for kind in map(type, self.callbacks) if not _acts_same_on_all_workers(kind)]
         return {
             at
             for at, events in _AGREED_AT.items()
@@ -141,8 +141,11 @@ class AgreedCallbacks(CallbackHandler):
         }
 
 
-def _decides_alike(kind: type) -> bool:
-    """Return whether a callback class acts alike on all workers; its ``decides_alike`` may declare so."""
+def _acts_same_on_all_workers(kind: type) -> bool:
+    """Return whether a callback class sets the same control flags on all workers.
+
+    A class can declare this with the attribute ``decides_alike``.
+    """
     if hasattr(kind, "decides_alike"):
         return bool(kind.decides_alike)
     own = kind.__module__.startswith(("transformers.", "hf_decentral."))

@@ -10,7 +10,7 @@ from transformers import Trainer
 from hf_decentral.log import warn_once
 
 
-def warn_if_multiplied(trainer: Any) -> None:
+def warn_if_loss_scaled_by_world_size(trainer: Any) -> None:
     """Warn if this model's logged loss differs by a factor between All-Reduce and gossip.
 
     With ``average_tokens_across_devices`` the Trainer expects a sum over the labels, divided by their number
@@ -25,7 +25,7 @@ def warn_if_multiplied(trainer: Any) -> None:
         return
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
     model = model.get_base_model() if hasattr(model, "get_base_model") else model
-    if ignores_label_count(model):
+    if ignores_num_items_in_batch(model):
         here = "This run logs the true mean" if gossips else "That holds for this run"
         warn_once(
             f"{type(model).__name__} ignores num_items_in_batch, so under All-Reduce transformers multiplies "
@@ -34,8 +34,8 @@ def warn_if_multiplied(trainer: Any) -> None:
         )
 
 
-def ignores_label_count(model: Any) -> bool:
-    """Return whether a model builds one of torch's losses itself, as BERT's heads and T5 do."""
+def ignores_num_items_in_batch(model: Any) -> bool:
+    """Return whether a model's ``forward`` seems to ignore ``num_items_in_batch``, as in BERT and T5."""
     try:
         source = inspect.getsource(type(model).forward)
     except (OSError, TypeError):

@@ -19,9 +19,9 @@ from hf_decentral.checkpoint.directory import (
     CheckpointDir,
 )
 from hf_decentral.checkpoint.folder import JIT_MARKER, read_manifest, remove_stale_manifest
-from hf_decentral.checkpoint.preemption import Preemption
-from hf_decentral.checkpoint.replicas import mean_needs_network
-from hf_decentral.checkpoint.state import resumes_exactly
+from hf_decentral.checkpoint.preemption import StopSignalCoordinator
+from hf_decentral.checkpoint.replicas import averaging_needs_network
+from hf_decentral.checkpoint.state import can_resume_exactly
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.upstream import TrainerMixin
@@ -37,7 +37,7 @@ def skip_model_files(trainer: Trainer) -> AbstractContextManager[None]:
 
 @contextmanager
 def _disable_methods(trainer: Trainer, *names: str) -> Iterator[None]:
-    """Make these methods of one Trainer do nothing inside the context."""
+    """Make the Trainer's methods with these ``names`` do nothing inside the context."""
     own = vars(trainer)
     before = {name: own[name] for name in names if name in own}
     own.update(dict.fromkeys(names, lambda *args, **kwargs: None))
@@ -49,7 +49,7 @@ def _disable_methods(trainer: Trainer, *names: str) -> Iterator[None]:
         own.update(before)
 
 
-class Preemptible(TrainerMixin):
+class SaveOnSignalMixin(TrainerMixin):
     """A Trainer mixin that saves a checkpoint and exits after a stop signal.
 
     It is not a callback, because a callback's stop ends ``train()`` as if the run had finished. Under gossip,
@@ -60,7 +60,7 @@ class Preemptible(TrainerMixin):
     plugin: DecentralizedPlugin
     _stopping = False
     _postponed: frozenset[str] = frozenset()  # flags of TrainerControl
-    _preemption: Preemption | None = None
+    _preemption: StopSignalCoordinator | None = None
     _seen_step = _saved_step = -1
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -70,21 +70,22 @@ class Preemptible(TrainerMixin):
         if stock is not None and stock.jit_manager is not None:
             signal.signal(signal.SIGTERM, stock.jit_manager._original_sigterm_handler or signal.SIG_DFL)
 
-    def _stop_on_signals(self) -> None:
-        """Wrap the methods of this instance at which training stops and resumes."""
+    def _install_stop_signal_hooks(self) -> None:
+        """Patch this Trainer to check for stop signals after each step, and run postponed work on resume."""
         end_step = self._maybe_log_save_evaluate
-        self._maybe_log_save_evaluate = partial(self._end_step, end_step)  # type: ignore[method-assign]
-        self._load_rng_state = partial(self._resume_postponed, self._load_rng_state, end_step)  # type: ignore[method-assign]
+        self._maybe_log_save_evaluate = partial(self._finish_step_and_exit_if_signalled, end_step)  # type: ignore[method-assign]
+        resume = partial(self._load_rng_and_run_postponed_actions, self._load_rng_state, end_step)
+        self._load_rng_state = resume  # type: ignore[method-assign]
 
     @contextmanager
-    def _saving_on_signal(
+    def _watch_stop_signals(
         self, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
     ) -> Iterator[None]:
         """Watch for stop signals during one ``train()``."""
         self._seen_step = self._saved_step = -1
         self._stopping, self._postponed = False, frozenset()
         self._train_arguments = trial, ignore_keys_for_eval
-        preemption = Preemption([signal.SIGTERM] if self.args.enable_jit_checkpoint else [])
+        preemption = StopSignalCoordinator([signal.SIGTERM] if self.args.enable_jit_checkpoint else [])
         self._preemption = preemption
         try:
             yield
@@ -98,12 +99,12 @@ class Preemptible(TrainerMixin):
                 "A further training will save and stop after its first step."
             )
 
-    def _end_step(
+    def _finish_step_and_exit_if_signalled(
         self, stock: Callable[..., None], tr_loss: Any, grad_norm: Any, model: Any, trial: Any, *args: Any,
         **kwargs: Any,
     ) -> None:  # fmt: skip
-        """Log, evaluate and save as usual; then save and exit if a signal has arrived."""
-        self._postpone_averaging()
+        """Log, evaluate and save as usual; then save a checkpoint and exit if a stop signal has arrived."""
+        self._postpone_eval_and_save_on_signal()
         stock(tr_loss, grad_norm, model, trial, *args, **kwargs)
         # After an epoch's last step a second call follows, with an evaluation that a resume would skip.
         epoch_ends = self.state.global_step != self._seen_step and float(self.state.epoch or 0).is_integer()
@@ -113,9 +114,9 @@ class Preemptible(TrainerMixin):
         if self._stopping or self._preemption.should_stop():
             self._preemption.save_and_exit(lambda: self._save_before_exit(model, trial))
 
-    def _postpone_averaging(self) -> None:
-        """After a signal, postpone a due evaluation or checkpoint, which would have to average the model."""
-        if self._preemption is None or not mean_needs_network(self.plugin.handler):
+    def _postpone_eval_and_save_on_signal(self) -> None:
+        """After a stop signal, postpone a due evaluation or checkpoint, since averaging takes too long."""
+        if self._preemption is None or not averaging_needs_network(self.plugin.handler):
             return
         due = self._postponed | {flag for flag in _NEED_MEAN if getattr(self.control, flag)}
         if self.control.should_training_stop:  # the run ends anyway
@@ -126,16 +127,16 @@ class Preemptible(TrainerMixin):
         for flag in due:
             setattr(self.control, flag, not self._stopping)
 
-    def _resume_postponed(
+    def _load_rng_and_run_postponed_actions(
         self, load: Callable[..., None], end_step: Callable[..., None], checkpoint: Any
     ) -> None:
-        """Load the random state, the last part of a resume; then run what a signal postponed."""
+        """Load the saved random state, then run the evaluation or save that a stop signal had postponed."""
         load(checkpoint)
         manifest = read_manifest(Path(checkpoint)) if checkpoint else {}
         if not (postponed := manifest.get("postponed")):
             return
         # Saving replaces this checkpoint, which is the only exact state of a run with other workers.
-        may_save = resumes_exactly(self.plugin, manifest)
+        may_save = can_resume_exactly(self.plugin, manifest)
         self.control.should_evaluate = "should_evaluate" in postponed
         self.control.should_save = "should_save" in postponed and may_save
         trial, ignore_keys = self._train_arguments
@@ -150,7 +151,7 @@ class Preemptible(TrainerMixin):
         # Without the optimizer's state a resume would silently restart the schedule. Gossip has it in the
         # workers' files.
         model_only, handler = self.args.save_only_model, self.plugin.handler
-        has_workers = mean_needs_network(handler) and getattr(self.args, "save_workers", True)
+        has_workers = averaging_needs_network(handler) and getattr(self.args, "save_workers", True)
         if self._saved_step != self.state.global_step or (model_only and not has_workers):
             self.control.should_save = True
             for callback in self.callback_handler.callbacks:

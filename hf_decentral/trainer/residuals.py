@@ -10,14 +10,17 @@ from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.reduction import parse_norms_key
 
 
-class KeptResiduals:
-    """Holds residuals between trainings. They are unapplied gradients, so they last as the optimizer does."""
+class QuantizationResidualCache:
+    """Keeps quantization residuals (error feedback) from one ``train()`` call to the next.
+
+    They are unapplied gradients, so they last as long as the optimizer does.
+    """
 
     def __init__(self) -> None:
         self._kept: dict[Tensor, dict[str, Tensor]] = {}  # by parameter, then by what follows its name
 
     def keep(self, handler: SyncHandler, optimizer: Optimizer | None) -> None:
-        """Copy the residuals to the CPU, if ``optimizer`` is that of the last training."""
+        """Copy the quantization residuals to the CPU, if the next ``train()`` reuses the last optimizer."""
         self._kept = {}
         if getattr(optimizer, "optimizer", optimizer) not in handler.optimizers:
             return
@@ -30,7 +33,7 @@ class KeptResiduals:
                         self._kept.setdefault(named[name], {})[key.removeprefix(name)] = tensor.cpu()
 
     def restore(self, handler: SyncHandler, model: nn.Module) -> None:
-        """Load the kept residuals, except for parameters that were replaced or resized since."""
+        """Load the kept quantization residuals, except those of parameters that were replaced or resized."""
         kept, self._kept = self._kept, {}
         state = {
             name + suffix: tensor

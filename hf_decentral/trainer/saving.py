@@ -39,7 +39,7 @@ from hf_decentral.checkpoint.directory import (
 from hf_decentral.checkpoint.folder import (
     JIT_MARKER,
     WORKER,
-    Saving,
+    CheckpointWriter,
     UnusableCheckpoint,
     describe_load_failure,
     has_manifest,
@@ -78,7 +78,7 @@ def collect_worker_state(
 ) -> State:
     """Return this worker's weights, optimizer, scheduler and scaler, without the frozen weights.
 
-    Frozen weights are in the consensus or in an adapter's base model, so the file stays as small as the
+    Frozen weights are in the saved model or in an adapter's base model, so the file stays as small as the
     adapter. Those in ``diverged``, such as a teacher's, differ between workers and are included.
     """
     scaler = plugin.accelerator.scaler
@@ -101,17 +101,24 @@ def write_worker_state(
     diverged: Sequence[torch.Tensor],
     several_disks: bool = False,
 ) -> None:
-    """Write this process's state that the stock files lack; on several disks that includes FSDP's shards."""
+    """Write what a stock checkpoint lacks of this process: its own replica, or its quantization residuals.
+
+    If the hosts share no disk, FSDP's shards are written too.
+    """
     if plugin.handler.replicas_differ or (several_disks and plugin.axis is not None):
         checkpoint.write_worker_file(plugin, folder, collect_worker_state(plugin, scheduler, diverged))
     else:
         save_residuals(plugin, folder)
 
 
-def write_replica(
-    plugin: DecentralizedPlugin, writing: Saving, model: Any, scheduler: Any, diverged: Sequence[torch.Tensor]
+def write_unaveraged_replica(
+    plugin: DecentralizedPlugin,
+    writing: CheckpointWriter,
+    model: Any,
+    scheduler: Any,
+    diverged: Sequence[torch.Tensor],
 ) -> None:
-    """Write this process's part of a checkpoint without the mean; nothing is sent between workers."""
+    """Write this process's own weights and state to a checkpoint, without averaging between workers."""
     models, state = snapshot.get_models(plugin.accelerator), collect_worker_state(plugin, scheduler, diverged)
     plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
     number = models.index(plain)  # a reference model may have been prepared first
@@ -120,7 +127,7 @@ def write_replica(
     )
     if writing.is_writer:
         torch.save({"model": number, "weights": frozen}, writing.path / _FROZEN)
-    layouts = [replicas.describe_layout(prepared) for prepared in models]
+    layouts = [replicas.describe_shard_layout(prepared) for prepared in models]
     checkpoint.write_worker_file(plugin, writing.path, state | {"layouts": layouts})
 
 
@@ -130,41 +137,44 @@ def _exclude_base_model(model: Any, names: Sequence[str]) -> set[str]:
     return {name for name in names if not adapters or adapters & set(name.split("."))}
 
 
-def load_without_mean(plugin: DecentralizedPlugin, folder: Path, model: Any, resuming: bool) -> None:
-    """Load the frozen weights, and the mean unless each worker resumes its own replica. Collective."""
-    own = resuming and checkpoint.resumes_exactly(plugin, read_manifest(folder))
-    means = [] if own else replicas.read_mean(folder, plugin.handler, plugin.accelerator)
+def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model: Any, resuming: bool) -> None:
+    """Load a model from a checkpoint that has each worker's weights but not their average. Collective.
+
+    This loads the frozen weights, and computes the average unless each worker resumes its own replica.
+    """
+    own = resuming and checkpoint.can_resume_exactly(plugin, read_manifest(folder))
+    means = [] if own else replicas.read_averaged_weights(folder, plugin.handler, plugin.accelerator)
 
     def apply_state() -> None:
         plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
-        frozen = replicas.read_lazily(folder / _FROZEN)
+        frozen = replicas.load_memory_mapped(folder / _FROZEN)
         snapshot.load_partial_weights(plain, frozen["weights"] | (means[frozen["model"]] if means else {}))
 
-    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partial_load(folder))
+    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partial_load_failure(folder))
 
 
 def save_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
-    """Write the handler's state of this process, if it has any."""
+    """Write this process's quantization residuals to the checkpoint ``folder``, if it has any."""
     if residuals := plugin.handler.state_dict():
         torch.save(residuals, folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index))
 
 
 def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
-    """Restore the handler's state, unless another number of workers saved it. Collective."""
+    """Load the saved quantization residuals, unless the number of workers has changed. Collective."""
     path, manifest = (
         folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index),
         read_manifest(folder),
     )
     fits = path.is_file() and (not manifest or checkpoint.has_same_world_size(plugin, manifest))
-    checkpoint.check_same_save(plugin, folder, manifest.get("token"))
+    checkpoint.check_same_checkpoint(plugin, folder, manifest.get("token"))
 
     def apply_state() -> None:
         plugin.handler.load_state_dict(torch.load(path, map_location="cpu") if fits else ())
 
-    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partial_load(folder))
+    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partial_load_failure(folder))
 
 
-def has_replicas(plugin: DecentralizedPlugin, folder: Path) -> bool:
+def has_per_worker_states(plugin: DecentralizedPlugin, folder: Path) -> bool:
     """Return whether each worker resumes from its own replica, rather than from the stock files."""
     if plugin.handler.replicas_differ or lacks_mean(folder):
         return bool(checkpoint.list_saved_ranks(folder))
@@ -172,7 +182,7 @@ def has_replicas(plugin: DecentralizedPlugin, folder: Path) -> bool:
 
 
 def has_all_shards(plugin: DecentralizedPlugin, folder: Path) -> bool:
-    """Return whether the workers' files hold the state of each process of this run."""
+    """Return whether a checkpoint has per-worker state files, saved by as many processes as this run has."""
     return bool(checkpoint.list_saved_ranks(folder)) and checkpoint.has_same_world_size(
         plugin, read_manifest(folder)
     )
@@ -204,10 +214,8 @@ def rotate_checkpoints(output: str, limit: int | None, best: str | None) -> None
 def _check_readable(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Check that every worker can read a checkpoint, ours or the stock Trainer's. Collective.
 
-    It may be transformers' own, without workers' states. True is the last complete one in ``output``.
-
     Raises:
-        CheckpointError: on every worker, if one cannot read its part.
+        CheckpointError: on every worker, if one cannot read its files.
     """
 
     def check_folder() -> None:
@@ -218,7 +226,7 @@ def _check_readable(plugin: DecentralizedPlugin, folder: Path) -> None:
                 f"{TRAINER_STATE_NAME} is missing; merge the folders of all hosts, on each host"
             )
         if needs_manifest(folder):
-            checkpoint.check_files(plugin, folder)  # stock checkpoints have no manifest
+            checkpoint.verify_worker_files(plugin, folder)  # stock checkpoints have no manifest
         elif (folder / JIT_MARKER).exists():
             raise UnusableCheckpoint(
                 f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one"
@@ -236,14 +244,14 @@ def resolve_checkpoint(plugin: DecentralizedPlugin, output: str, wanted: Any, st
     directory = CheckpointDir(named.parent if named else output, TRAINER_PREFIX)
     directory.recover(rank, plugin.handler.gather, only=named.name if named else None)
     if latest:
-        wanted = _can_resume(plugin, Path(output)) or not auto
-    _check_all_resume(plugin.handler.gather(bool(wanted)))
+        wanted = _has_checkpoint_to_resume(plugin, Path(output)) or not auto
+    _check_all_or_none_resume(plugin.handler.gather(bool(wanted)))
     if not wanted:
         return None
-    folder = named or _require_latest(plugin, Path(output))
+    folder = named or _require_latest_checkpoint(plugin, Path(output))
     if any(plugin.handler.gather(lacks_mean(folder))):
         _check_readable(plugin, folder)
-        checkpoint.check_same_save(plugin, folder, read_manifest(folder).get("token"))
+        checkpoint.check_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
     elif not stock or any(plugin.handler.gather((folder / JIT_MARKER).exists())):
         _check_readable(plugin, folder)
     else:
@@ -251,7 +259,7 @@ def resolve_checkpoint(plugin: DecentralizedPlugin, output: str, wanted: Any, st
     return str(folder)
 
 
-def _check_all_resume(resumes: Sequence[bool]) -> None:
+def _check_all_or_none_resume(resumes: Sequence[bool]) -> None:
     """Raise if only some workers resume from a checkpoint."""
     if any(resumes) and not all(resumes):
         workers = ", ".join(str(worker) for worker, own in enumerate(resumes) if own)
@@ -263,7 +271,7 @@ def _check_all_resume(resumes: Sequence[bool]) -> None:
 
 
 def _check_same_step(plugin: DecentralizedPlugin, folder: Path) -> None:
-    """Refuse stock checkpoints of different steps, which have no manifest to tell them apart. Collective."""
+    """Raise if the workers found stock Trainer checkpoints of different steps. Collective."""
     try:
         own = f"step {json.loads((folder / TRAINER_STATE_NAME).read_bytes())['global_step']}"
     except (OSError, ValueError, KeyError, TypeError):
@@ -276,8 +284,8 @@ def _check_same_step(plugin: DecentralizedPlugin, folder: Path) -> None:
         )
 
 
-def _can_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
-    """Return whether any worker has a checkpoint; refuse if the newest is a lighthouse run's. Collective."""
+def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
+    """Return whether any worker has a checkpoint; raise if the newest is from an elastic run. Collective."""
     directory = CheckpointDir(output, TRAINER_PREFIX)
     latest = directory.find_latest(*directory.list_slots())
     own = (directory.parse_number(latest), latest.parent == output, str(latest)) if latest else (0, True, "")
@@ -291,7 +299,7 @@ def _can_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
     return bool(newest)
 
 
-def _require_latest(plugin: DecentralizedPlugin, output: Path) -> Path:
+def _require_latest_checkpoint(plugin: DecentralizedPlugin, output: Path) -> Path:
     """Return the latest checkpoint that is complete on all workers; raise if there is none. Collective."""
     directory = CheckpointDir(output, TRAINER_PREFIX)
     folders = list(directory.list_all().values())
@@ -311,14 +319,14 @@ def _require_latest(plugin: DecentralizedPlugin, output: Path) -> Path:
 def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any) -> None:
     """Load each worker's replica, optimizer, scheduler and scaler. Collective.
 
-    If the number of workers changed, all start from the consensus, which the Trainer has loaded, with a fresh
-    optimizer state, and a warning is logged.
+    If the number of workers changed, all start from the averaged weights, which the Trainer has loaded, with
+    a fresh optimizer state, and a warning is logged.
     """
     accelerator = plugin.accelerator
 
     def read() -> State:
         state = checkpoint.read_worker_file(plugin, folder)
-        _check_shapes(plugin, state)
+        _check_saved_weight_shapes(plugin, state)
         return state
 
     def apply_state(state: State, exact: bool) -> None:
@@ -331,7 +339,7 @@ def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any
         if accelerator.scaler is not None and state["scaler"]:
             accelerator.scaler.load_state_dict(state["scaler"])
 
-    checkpoint.restore_workers(plugin, folder, read, apply_state)
+    checkpoint.restore_worker_states(plugin, folder, read, apply_state)
     topology = read_manifest(folder)["topology"]
     if topology != plugin.topology and accelerator.is_main_process:
         logger.warning("%s was saved with topology %s; this run uses %s", folder, topology, plugin.topology)
@@ -343,13 +351,16 @@ def has_adam_state(folder: Path) -> bool:
     state = torch.load(path, "cpu", weights_only=True, mmap=True) if path.is_file() else {}
     if lacks_mean(folder):
         first = WORKER.format(checkpoint.list_saved_ranks(folder)[0])
-        state = replicas.read_lazily(folder / first)["optimizers"][0]
+        state = replicas.load_memory_mapped(folder / first)["optimizers"][0]
     return any("amsgrad" in group for group in state.get("param_groups", ()))
 
 
 @contextmanager
 def check_loaded_optimizer(optimizer: Any, algorithm: str | None, folder: str) -> Iterator[None]:
-    """Raise if the block loads the state of another optimizer than the algorithm's, before a step fails."""
+    """Return a context that raises if the optimizer state loaded inside it is of another optimizer type.
+
+    It checks only runs with an ``algorithm``, which chooses the optimizer.
+    """
     needed = optimizer.defaults.keys() & optimizer.param_groups[0].keys() if algorithm else set()
     yield
     if needed and (missing := needed - optimizer.param_groups[0].keys()):
@@ -360,7 +371,7 @@ def check_loaded_optimizer(optimizer: Any, algorithm: str | None, folder: str) -
         )
 
 
-def _check_shapes(plugin: DecentralizedPlugin, state: State) -> None:
+def _check_saved_weight_shapes(plugin: DecentralizedPlugin, state: State) -> None:
     """Raise UnusableCheckpoint if a saved weight is missing or has another shape."""
     models = snapshot.get_models(plugin.accelerator)
     frozen = state.get("frozen", [()] * len(models))

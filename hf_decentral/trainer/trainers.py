@@ -19,15 +19,15 @@ from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.folder import Saving, lacks_mean
-from hf_decentral.checkpoint.state import build_manifest, warn_if_drifted
+from hf_decentral.checkpoint.folder import CheckpointWriter, lacks_mean
+from hf_decentral.checkpoint.state import build_manifest, warn_if_replicas_differ
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving
-from hf_decentral.trainer.consensus import Consensus, WorkerMetrics
-from hf_decentral.trainer.disks import SavesOnEachDisk
-from hf_decentral.trainer.preemption import Preemptible, skip_model_files
-from hf_decentral.trainer.residuals import KeptResiduals
+from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
+from hf_decentral.trainer.disks import PerDiskSaveMixin
+from hf_decentral.trainer.preemption import SaveOnSignalMixin, skip_model_files
+from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 
 logger = logging.getLogger(__name__)
@@ -40,8 +40,8 @@ _ON_CONSENSUS = {
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-def _unless_stock(method: Method) -> Method:
-    """Decorate an override so that it applies only if our handler synchronizes several workers."""
+def _skip_override_under_plain_ddp(method: Method) -> Method:
+    """Decorate a Trainer override to call the base method under plain All-Reduce or with one worker."""
 
     @wraps(method)
     def call(self: Decentralized, *args: Any, **kwargs: Any) -> Any:
@@ -52,7 +52,7 @@ def _unless_stock(method: Method) -> Method:
     return cast(Method, call)
 
 
-class Decentralized(SavesOnEachDisk, Preemptible):
+class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
     """The mixin that makes a Trainer decentralized; list it before the Trainer among the bases.
 
     Attributes:
@@ -66,7 +66,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._worker_metrics = WorkerMetrics()
         self._agreed = False
-        self._residuals = KeptResiduals()
+        self._residuals = QuantizationResidualCache()
         self._deferred_errors: list[Exception] | None = None  # a list only while a checkpoint is written
         super().__init__(*args, **kwargs)
         if getattr(self, "is_distributed_loading_by_transformers", False) and not self._is_stock:
@@ -80,35 +80,35 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         # On the instance: axolotl compiles the source of the first two again, and replaces them in the class.
         # A subclass may replace the others with code that needs a model file.
         for name, wrapper in (
-            ("evaluation_loop", self._evaluate_rows_once),
+            ("evaluation_loop", self._evaluate_without_padding_rows),
             ("_maybe_log_save_evaluate", self._log_save_evaluate),
-            ("_load_from_checkpoint", self._load_weights),
+            ("_load_from_checkpoint", self._load_checkpoint_weights),
             ("_load_best_model", self._load_best_weights),
         ):
             setattr(self, name, partial(wrapper, getattr(self, name)))
-        self._stop_on_signals()
+        self._install_stop_signal_hooks()
         save = partial(self._save_on_each_disk, self._save_checkpoint)
         if not self._is_stock:
             gather = self._make_gather("a decision of a callback")
-            self.callback_handler = lockstep.AgreedCallbacks(
-                self.callback_handler, gather, lambda: self._use_consensus("a checkpoint")
+            self.callback_handler = lockstep.SyncedCallbackHandler(
+                self.callback_handler, gather, lambda: self._use_averaged_weights("a checkpoint")
             )
             # Wrap the instance's methods, so that a subclass's overrides see the consensus too.
             for name, operation in _ON_CONSENSUS.items():
-                setattr(self, name, self._use_consensus(operation)(getattr(self, name)))
+                setattr(self, name, self._use_averaged_weights(operation)(getattr(self, name)))
             for name in ("evaluate", "predict"):
                 setattr(self, name, self._use_evaluation_weights()(getattr(self, name)))
             save = partial(self._save_atomically, save)
         self._save_checkpoint = save  # type: ignore[method-assign]
         if self.plugin.elastic is not None:
-            from hf_decentral.trainer.elastic import ElasticTraining  # only such a run loads elastic/
+            from hf_decentral.trainer.elastic import ElasticTrainerPatches  # only such a run loads elastic/
 
-            ElasticTraining(self, self.plugin.elastic)
+            ElasticTrainerPatches(self, self.plugin.elastic)
 
     def create_accelerator_and_postprocess(self) -> None:
         """Create the Accelerator and attach the plugin to it."""
         super().create_accelerator_and_postprocess()
-        arguments.adopt_optimizer(self.args)  # stock arguments have not done so
+        arguments.use_algorithm_optimizer(self.args)  # stock arguments have not done so
         self.plugin = arguments.make_plugin(self.args).attach(self.accelerator)
         if self.plugin.handler.replicas_differ and self.args.n_gpu > 1:
             raise LaunchError(
@@ -117,7 +117,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
                 "start with `accelerate launch` or `torchrun --nproc-per-node`, or make one GPU visible "
                 "(CUDA_VISIBLE_DEVICES=0)",
             )
-        self._consensus = Consensus(self.plugin)
+        self._consensus = WeightAverager(self.plugin)
         arguments.warn_of_fallbacks(self.plugin, self.args)
         if self.plugin.handler.replicas_differ and self.plugin.workers > 1:
             if self.args.auto_find_batch_size:
@@ -162,11 +162,11 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
     # ---- the same steps everywhere ----
 
-    @_unless_stock
+    @_skip_override_under_plain_ddp
     def set_initial_training_values(self, args: TrainingArguments, dataloader: Any) -> tuple[Any, ...]:
         """Compute the numbers of epochs and steps from the worker with the fewest batches."""
         own: tuple[Any, ...] = super().set_initial_training_values(args, dataloader)
-        return data.agree_on_schedule(self._make_gather("the steps"), own)
+        return data.agree_on_step_counts(self._make_gather("the steps"), own)
 
     def _init_training_state(
         self, max_steps: int, per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
@@ -174,37 +174,36 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         """Initialize the Trainer's state; on data of unknown length, resume in the checkpoint's epoch."""
         place = super()._init_training_state(max_steps, per_epoch, epochs, checkpoint, trial)
         if self.args.max_steps <= 0:
-            data.warn_if_epochs_changed(self.state, per_epoch)
+            data.warn_if_epoch_length_changed(self.state, per_epoch)
         if not self._is_stock and epochs == sys.maxsize and place != (0, 0):
-            place = data.find_stream_position(
+            place = data.find_stream_resume_position(
                 str(checkpoint), self.args.gradient_accumulation_steps, max_steps
             )
             self._stream_end.trained = True
         return place
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
-        """Prepare the model and optimizer, restore kept residuals, and start counting bytes and waits."""
+        """Prepare the model and optimizer, restore quantization residuals, and reset traffic counters."""
         if self.args.ddp_find_unused_parameters is None and torch.distributed.is_initialized():
             silence_unused_parameters_warning()
         prepared = super()._prepare_for_training(*args, **kwargs)
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
-        losses.warn_if_multiplied(self)
+        losses.warn_if_loss_scaled_by_world_size(self)
         self._residuals.restore(self.plugin.handler, self.model)
         self._worker_metrics.reset(self.plugin)
         return prepared
 
-    @_unless_stock
+    @_skip_override_under_plain_ddp
     def _get_dataloader(self, dataset: Any, *args: Any, **kwargs: Any) -> Any:
-        """Build a loader that gives every worker the same number of a stream's shards, or of its rows."""
+        """Build a loader that splits a streaming data set evenly among the workers, by shard or by row."""
         dataset = data.ensure_even_split(dataset, self.plugin.processes)
         return super()._get_dataloader(dataset, *args, **kwargs)
 
-    @_unless_stock
+    @_skip_override_under_plain_ddp
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
-        """Return one step's batches and their number of items.
+        """Return one step's batches and their number of labelled items, such as tokens.
 
-        Data of unknown length ends on all workers at the same step. Within a shard group all tokens weigh the
-        same.
+        Streams end on all workers at the same step. The count is averaged within each FSDP2 replica.
         """
         if not has_length(self.callback_handler.train_dataloader):
             epoch_iterator = iter(self._stream_end.take_batches(epoch_iterator, num_batches))
@@ -218,7 +217,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         return batches, items
 
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
-        """Count a step's items through our gather, which has a deadline and avoids a ring of all ranks."""
+        """Count a step's labelled tokens over all workers, using a gather that has a timeout."""
         if self._is_stock:
             with self.plugin.handler.time_waits():
                 return super()._get_num_items_in_batch(batch_samples, device)
@@ -237,8 +236,8 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     # ---- the consensus ----
 
     @contextmanager
-    def _use_consensus(self, operation: str) -> Iterator[None]:
-        """Hold the mean of all workers in the model. Collective, unless all workers are equal already."""
+    def _use_averaged_weights(self, operation: str) -> Iterator[None]:
+        """Give the model the workers' average weights in this context. Collective unless already equal."""
         with (
             self._consensus.averaged(self.model, operation),
             self.plugin.translate_errors(),
@@ -248,15 +247,15 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
     @contextmanager
     def _use_evaluation_weights(self) -> Iterator[None]:
-        """Put a schedule-free optimizer into eval mode first; leaving the consensus would undo that."""
+        """Put a schedule-free optimizer into eval mode, outside the averaged context that would undo it."""
         if callable(getattr(self.optimizer, "eval", None)):
             cast(Any, self.optimizer).eval()
         yield
 
-    def _evaluate_rows_once(
+    def _evaluate_without_padding_rows(
         self, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        """Run ``evaluation_loop`` so that every row counts once."""
+        """Run ``evaluation_loop`` without counting the rows that pad the last batch in the metrics."""
         if not self._is_stock:
             data.check_same_eval_data(dataloader, self._make_gather(_ON_CONSENSUS["evaluate"]))
         # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
@@ -265,10 +264,10 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         )
         return loop(dataloader, *args, **kwargs)
 
-    @_unless_stock
+    @_skip_override_under_plain_ddp
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        """Finish training, leaving the consensus (or the best checkpoint) in every worker's model."""
-        warn_if_drifted(self.plugin, "At the end of training")
+        """Finish training, leaving the averaged weights (or the best checkpoint) in every worker's model."""
+        warn_if_replicas_differ(self.plugin, "At the end of training")
         self._consensus.average_parameters(self.model)
         result = super()._finalize_training(*args, **kwargs)
         self._consensus.mark_synchronized(self.model)
@@ -276,10 +275,11 @@ class Decentralized(SavesOnEachDisk, Preemptible):
 
     # ---- logs ----
 
-    def _collective_block(self) -> AbstractContextManager[None]:
+    def _allow_callback_collectives(self) -> AbstractContextManager[None]:
         """Return a context in which callbacks may communicate, since all workers enter it."""
         handler = self.callback_handler
-        return handler.collective_block() if isinstance(handler, lockstep.AgreedCallbacks) else nullcontext()
+        is_synced = isinstance(handler, lockstep.SyncedCallbackHandler)
+        return handler.allow_callback_collectives() if is_synced else nullcontext()
 
     def _log_save_evaluate(
         self, stock: Callable[..., None], tr_loss: torch.Tensor, *args: Any, **kwargs: Any
@@ -289,12 +289,12 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         if self.control.should_log and steps > 0 and not self._is_stock:
             # Before stock gathers, since this error names the worker that was lost.
             self._worker_metrics.losses = self._make_gather("a line of the log")(tr_loss.item() / steps)
-        with self._collective_block():
+        with self._allow_callback_collectives():
             stock(tr_loss, *args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Run a scheduled evaluation with the callbacks of all workers in lockstep."""
-        with self._collective_block():
+        with self._allow_callback_collectives():
             return super()._evaluate(*args, **kwargs)
 
     def log(self, logs: dict[str, float], start_time: float | None = None) -> None:
@@ -320,7 +320,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             self._deferred_errors.append(error)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        if not replicas.must_skip_mean(self.plugin.handler):  # else the workers' files are the only copy
+        if not replicas.must_save_without_averaging(self.plugin.handler):  # else only the workers save them
             with self._defer_errors():
                 super()._save_optimizer_and_scheduler(output_dir)
 
@@ -329,7 +329,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             super()._save_rng_state(output_dir)
 
     def _save_atomically(self, save: Callable[..., None], model: Any, trial: Any) -> None:
-        """Save a stock checkpoint of the consensus, plus every worker's own state. Collective.
+        """Save a stock checkpoint of the averaged weights, plus every worker's own state. Collective.
 
         Raises:
             CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
@@ -339,13 +339,13 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         # Delete no checkpoint before this one is complete.
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         self._deferred_errors = []
-        writing = Saving(folder, self.args.process_index, gather, in_place=True)
+        writing = CheckpointWriter(folder, self.args.process_index, gather, in_place=True)
         try:
             writing.open()
             metadata: dict[str, Any] = {}
-            if replicas.must_skip_mean(self.plugin.handler):
+            if replicas.must_save_without_averaging(self.plugin.handler):
                 writing.run_on_all_ranks(
-                    lambda: self._write_replica(partial(save, model, trial), writing, diverged)
+                    lambda: self._write_unaveraged_checkpoint(partial(save, model, trial), writing, diverged)
                 )
                 metadata = replicas.gather_checksums(writing, self.plugin.handler, self.args.process_index)
                 metadata["postponed"] = sorted(self._postponed)
@@ -362,8 +362,8 @@ class Decentralized(SavesOnEachDisk, Preemptible):
     def _write_checkpoint(
         self, save: Callable[[], None], folder: Path, diverged: Sequence[torch.Tensor]
     ) -> None:
-        """Write this worker's part of a checkpoint; ``diverged`` are frozen weights that differ."""
-        with self._use_consensus("a checkpoint"):
+        """Write the averaged model and this worker's state, including its ``diverged`` frozen weights."""
+        with self._use_averaged_weights("a checkpoint"):
             save()
         if getattr(self.args, "save_workers", True):
             saving.write_worker_state(
@@ -374,13 +374,13 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         if self._deferred_errors:
             raise self._deferred_errors[0]
 
-    def _write_replica(
-        self, save: Callable[[], None], writing: Saving, diverged: Sequence[torch.Tensor]
+    def _write_unaveraged_checkpoint(
+        self, save: Callable[[], None], writing: CheckpointWriter, diverged: Sequence[torch.Tensor]
     ) -> None:
-        """Write this worker's part of a checkpoint without the mean."""
+        """Write this worker's own weights and state to a checkpoint, without averaging between workers."""
         with skip_model_files(self), self._defer_errors():
             save()
-        saving.write_replica(self.plugin, writing, self.model, self.lr_scheduler, diverged)
+        saving.write_unaveraged_replica(self.plugin, writing, self.model, self.lr_scheduler, diverged)
         config = getattr(self.model, "config", None)
         if writing.is_writer and hasattr(config, "save_pretrained"):
             cast(Any, config).save_pretrained(writing.path)
@@ -404,22 +404,22 @@ class Decentralized(SavesOnEachDisk, Preemptible):
             self._agreed = True
         gather = self.plugin.handler.gather if self._is_stock else self._make_gather("train()")
         data.check_data_and_output_dir(self.args, self.train_dataset, gather)
-        self._find_disks()
+        self._find_checkpoint_writer_ranks()
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         checkpoint = saving.resolve_checkpoint(
             self.plugin, self.args.output_dir, resume_from_checkpoint, self._is_stock
         )
-        revertible = checkpoint and self.optimizer is None and arguments.may_revert_optimizer(self.args)
+        revertible = checkpoint and self.optimizer is None and arguments.replaced_default_optimizer(self.args)
         if revertible and any(gather(saving.has_adam_state(Path(str(checkpoint))))):
-            arguments.revert_optimizer(self.args)
+            arguments.revert_to_default_optimizer(self.args)
         if not self._is_stock:
             self._residuals.keep(self.plugin.handler, None if checkpoint else self.optimizer)
             self._consensus.mark_synchronized(None)
             self._stream_end = data.StreamEndGuard(self._make_gather("the next batches of the data"))
             self.model_wrapped = self.model  # an evaluation may have compiled it: prepare it again
         try:
-            with self.plugin.translate_errors(), self._saving_on_signal(*args, **kwargs):
+            with self.plugin.translate_errors(), self._watch_stop_signals(*args, **kwargs):
                 result = super().train(checkpoint, *args, **kwargs)
             figures = self.plugin.report.finish(log=False)
         finally:
@@ -427,24 +427,24 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
         return result
 
-    def _load_weights(
+    def _load_checkpoint_weights(
         self, load: Callable[..., None], resume_from_checkpoint: str, *args: Any, **kwargs: Any
     ) -> None:
         """Run ``_load_from_checkpoint``, unless the checkpoint has no model file."""
-        if lacks_mean(Path(resume_from_checkpoint)):
-            saving.load_without_mean(self.plugin, Path(resume_from_checkpoint), self.model, resuming=True)
+        if lacks_mean(folder := Path(resume_from_checkpoint)):
+            saving.load_unaveraged_checkpoint(self.plugin, folder, self.model, resuming=True)
         else:
             load(resume_from_checkpoint, *args, **kwargs)
 
     def _load_best_weights(self, load: Callable[[], None]) -> None:
-        """Run ``_load_best_model``; a signal may have come after the best evaluation."""
+        """Load the best checkpoint's weights, averaging them first if it has only each worker's own."""
         folder = Path(str(self.state.best_model_checkpoint))
         if lacks_mean(folder):
-            saving.load_without_mean(self.plugin, folder, self.model, resuming=False)
+            saving.load_unaveraged_checkpoint(self.plugin, folder, self.model, resuming=False)
         else:
             load()
 
-    @_unless_stock
+    @_skip_override_under_plain_ddp
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
         """Load a checkpoint's weights, converting between full and FSDP-sharded ones if necessary."""
         folder, whole = Path(resume_from_checkpoint), None
@@ -469,7 +469,7 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         if self._is_stock and not lacks_mean(Path(checkpoint)):
             super()._load_optimizer_and_scheduler(checkpoint)
             return
-        if saving.has_replicas(self.plugin, Path(checkpoint)):
+        if saving.has_per_worker_states(self.plugin, Path(checkpoint)):
             saving.load_worker_states(self.plugin, Path(checkpoint), self.lr_scheduler)
             return
         if self.plugin.handler.replicas_differ:
@@ -479,9 +479,9 @@ class Decentralized(SavesOnEachDisk, Preemptible):
         super()._load_optimizer_and_scheduler(checkpoint)
         saving.load_residuals(self.plugin, Path(checkpoint))
 
-    @_unless_stock
+    @_skip_override_under_plain_ddp
     def _load_scaler(self, checkpoint: str | None) -> None:
-        if checkpoint is None or not saving.has_replicas(self.plugin, Path(checkpoint)):
+        if checkpoint is None or not saving.has_per_worker_states(self.plugin, Path(checkpoint)):
             super()._load_scaler(checkpoint)  # else each worker has loaded its own
 
 
@@ -494,4 +494,4 @@ class DecentralizedTrainer(Decentralized, Trainer):
 
 
 class DecentralizedSeq2SeqTrainer(Decentralized, Seq2SeqTrainer):
-    """The ``Seq2SeqTrainer`` version of :class:`DecentralizedTrainer`; generation uses the consensus too."""
+    """The ``Seq2SeqTrainer`` version of :class:`DecentralizedTrainer`; it generates with averaged weights."""

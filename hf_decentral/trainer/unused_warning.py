@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 @cache
 def silence_unused_parameters_warning() -> None:
-    """Trigger the one-time warning on a dummy reducer, and discard it. Nothing is sent."""
+    """Suppress DDP's one-time ``find_unused_parameters`` warning by triggering it on a dummy reducer."""
 
     def trigger_warning(_: float) -> float:
         reducer_class: Any = vars(dist)["Reducer"]

@@ -29,7 +29,7 @@ OVERRIDDEN = (
 )
 
 
-def check_overrides() -> None:
+def check_overridden_methods_exist() -> None:
     """Raise a LaunchError if the installed Trainer lacks a method that ours overrides."""
     if missing := [name for name in OVERRIDDEN if not hasattr(Trainer, name)]:
         raise LaunchError(

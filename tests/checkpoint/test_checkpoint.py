@@ -14,7 +14,7 @@ import torch
 from accelerate import load_checkpoint_in_model
 from accelerate.utils import DataLoaderConfiguration, ProjectConfiguration
 
-from hf_decentral.checkpoint.folder import Saving, read_manifest
+from hf_decentral.checkpoint.folder import CheckpointWriter, read_manifest
 from hf_decentral.engine import gossip
 from hf_decentral.errors import CheckpointError, DecentralizedError
 from tests.plugin.loops import Run, mean, model, same
@@ -373,5 +373,5 @@ def test_the_manifest_says_what_the_folder_holds(tmp_path: Path) -> None:
     assert manifest["workers"] == 1 and manifest["topology"] == "aer"
     assert manifest["files"].keys() == {"decentral_worker_0.pt", "model.safetensors"}
     assert manifest["fingerprint"]["the optimizers"] == "AdamW"
-    Saving(saved, 0, lambda value: [value]).recover()
+    CheckpointWriter(saved, 0, lambda value: [value]).recover()
     assert saved.is_dir()

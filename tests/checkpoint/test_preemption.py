@@ -16,7 +16,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.checkpoint import preemption, signals
 from hf_decentral.checkpoint.folder import JIT_MARKER, is_complete
-from hf_decentral.checkpoint.preemption import Preempted, Preemption
+from hf_decentral.checkpoint.preemption import Preempted, StopSignalCoordinator
 from hf_decentral.errors import CheckpointError, PeerLost
 from tests.plugin.loops import Run
 from tests.plugin.test_handlers import HANDLERS, Loop
@@ -95,7 +95,7 @@ def test_every_handler_saves_and_resumes_exactly(tmp_path):
 
 
 def _agreement(rank):
-    watch = Preemption()
+    watch = StopSignalCoordinator()
     assert not any(watch.should_stop() for _ in range(5 * rank))  # nobody waits for a slower worker
     dist.barrier()
     if rank == 0:
@@ -104,7 +104,7 @@ def _agreement(rank):
     dist.barrier()  # worker 1 has answered from inside a collective
     assert rank == 0 or watch.should_stop()
 
-    watch = Preemption()  # worker 1 has finished, so worker 0 finishes too
+    watch = StopSignalCoordinator()  # worker 1 has finished, so worker 0 finishes too
     if rank == 1:
         watch.close()
     dist.barrier()
@@ -112,7 +112,7 @@ def _agreement(rank):
         signal.raise_signal(signal.SIGTERM)
     assert not any(watch.should_stop() for _ in range(3))
 
-    watch = Preemption()
+    watch = StopSignalCoordinator()
     if rank == 1:
         os._exit(0)
     with pytest.raises(RuntimeError):

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from accelerate.utils import ProjectConfiguration
 
-from hf_decentral.checkpoint.folder import Saving, verify_files
+from hf_decentral.checkpoint.folder import CheckpointWriter, verify_files
 from hf_decentral.errors import CheckpointError
 from tests.plugin.loops import Run, same
 from tests.processes import run
@@ -81,9 +81,9 @@ def _second_host_fails(rank: int, folder: str, in_place: bool) -> tuple[str, str
     target = Path(folder) / f"host{rank}" / "checkpoint"
     gather, text = Run("ring").plugin.gather, ""
     for number in range(2):
-        saving = Saving(target, rank, gather, in_place)
+        saving = CheckpointWriter(target, rank, gather, in_place)
         if rank == number == 1:
-            saving._delete_previous = saving._commit = _fails  # type: ignore[assignment,method-assign]
+            saving._delete_previous_checkpoint = saving._commit = _fails  # type: ignore[assignment,method-assign]
         saving.open()
         saving.run_on_all_ranks(partial((saving.path / "part").write_text, str(number)))
         try:
@@ -110,7 +110,7 @@ def _unreadable(rank: int, folder: str) -> str:
     r.accelerator.save_state(folder)
     shutil.copytree(folder, Path(folder).parent / ".checkpoint.old") if rank == 0 else None
     if rank == 0:
-        Saving._delete_previous = _fails  # type: ignore[assignment,method-assign]
+        CheckpointWriter._delete_previous_checkpoint = _fails  # type: ignore[assignment,method-assign]
     try:
         r.accelerator.load_state(folder)
     except CheckpointError as error:
@@ -149,13 +149,13 @@ def test_a_recovery_that_another_host_finishes(
 
     monkeypatch.setattr(Path, "rename", renamed)
     monkeypatch.setattr(shutil, "rmtree", removed)
-    Saving(target, 0, lambda value: [value]).recover()
+    CheckpointWriter(target, 0, lambda value: [value]).recover()
     assert os.listdir(tmp_path) == ["checkpoint"]
 
 
 def test_a_kill_in_the_middle_of_writing_in_place(tmp_path: Path) -> None:
-    def begun() -> Saving:
-        saving = Saving(tmp_path / "checkpoint", 0, lambda value: [value], in_place=True)
+    def begun() -> CheckpointWriter:
+        saving = CheckpointWriter(tmp_path / "checkpoint", 0, lambda value: [value], in_place=True)
         saving.open()
         return saving
 

@@ -21,7 +21,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint import preemption
-from hf_decentral.checkpoint.folder import Saving, is_complete, lacks_mean
+from hf_decentral.checkpoint.folder import CheckpointWriter, is_complete, lacks_mean
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.engine.handler import gather_world
 from hf_decentral.errors import CheckpointError, LaunchError
@@ -174,7 +174,9 @@ def a_killed_rewrite_is_recovered():
     (whole := build("undisturbed")).train()
     for name, resume in (("killed", "auto"), ("named", f"named/checkpoint-{STOP}")):
         stop(name, **due)
-        Saving(Path(name, f"checkpoint-{STOP}"), dist.get_rank(), gather_world, in_place=True).open()
+        CheckpointWriter(
+            Path(name, f"checkpoint-{STOP}"), dist.get_rank(), gather_world, in_place=True
+        ).open()
         trainer = build(name, seed=1, **due)
         trainer.train(resume)
         assert torch.equal(weights(trainer.model), weights(whole.model)), resume

@@ -7,7 +7,7 @@ from threading import Barrier
 import pytest
 
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.folder import Saving, read_manifest
+from hf_decentral.checkpoint.folder import CheckpointWriter, read_manifest
 
 
 def run_ranks(function):
@@ -38,7 +38,7 @@ def run_ranks(function):
 )
 def test_the_first_rank_of_each_target_commits_the_files_of_all(tmp_path, targets, writers, in_place):
     def save(rank, gather):
-        saving = Saving(tmp_path / targets[rank], rank, gather, in_place)
+        saving = CheckpointWriter(tmp_path / targets[rank], rank, gather, in_place)
         saving.open()
         saving.run_on_all_ranks((saving.path / str(rank)).touch)
         saving.commit({})
@@ -56,7 +56,7 @@ def test_a_killed_rewrite_is_kept_only_if_every_disk_committed_it(tmp_path, comm
     def rewrite_and_recover(rank, gather):
         directory = CheckpointDir(tmp_path / f"disk{rank // 2}", TRAINER_PREFIX)
         for text in ("first", "second"):
-            saving = Saving(directory.get_path(3), rank, gather, in_place=True)
+            saving = CheckpointWriter(directory.get_path(3), rank, gather, in_place=True)
             saving.open()
             (saving.path / str(rank)).write_text(text)
             gather(None)

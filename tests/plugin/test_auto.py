@@ -18,7 +18,7 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.trial import MIN_RESUMED_STEPS, TRIAL_STEPS, Trial, build_idle_topology
+from hf_decentral.plugin.trial import MIN_RESUMED_STEPS, TRIAL_STEPS, TimingTrial, build_idle_topology
 from hf_decentral.timing import Recommendation, plan
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.codec_costs import METHODS
@@ -413,7 +413,7 @@ def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.AutoChoi
     params = [torch.nn.Parameter(torch.zeros(4, 10))]
     optimizer = torch.optim.SGD(params, lr=0.1)
     result = resolve_settings({"topology": "auto", **settings}, {})
-    chooser = auto.AutoTopology(result, 4, True)
+    chooser = auto.TopologyChooser(result, 4, True)
     model = nn.Module()
     decentralize(
         optimizer,
@@ -423,8 +423,8 @@ def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.AutoChoi
         delay=result.delay,
         transport=Memory(4),
     )
-    trial = Trial(optimizer, None, lambda trial: None)
-    return chooser._pick_best(measured, trial)
+    trial = TimingTrial(optimizer, None, lambda trial: None)
+    return chooser._pick_best_topology(measured, trial)
 
 
 @pytest.mark.parametrize(

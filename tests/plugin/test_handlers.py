@@ -23,7 +23,7 @@ from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, Decentralize
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.elastic.lighthouse import serve
 from hf_decentral.errors import MismatchError, PeerLost
-from hf_decentral.trainer.residuals import KeptResiduals
+from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.transport import lost, messages
 from tests.elastic import hosts
 from tests.plugin.loops import accelerator
@@ -321,7 +321,7 @@ def spike_norms_are_kept(trainer):
     trainer.model.wide = torch.nn.Linear(256, 256)  # small matrices are sent in 4 bits, without norms
     trainer.model.lm_head.register_forward_hook(lambda _, x, y: y * trainer.model.wide.weight.norm())
     trainer.train()
-    handler, kept = trainer.plugin.handler, KeptResiduals()
+    handler, kept = trainer.plugin.handler, QuantizationResidualCache()
     before = handler.state_dict()
     assert any(key.endswith(":norms") for key in before[0])
     kept.keep(handler, trainer.optimizer)

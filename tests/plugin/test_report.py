@@ -25,7 +25,7 @@ from hf_decentral.engine import reduction
 from hf_decentral.engine.tally import Faults, Totals
 from hf_decentral.errors import MismatchError
 from hf_decentral.plugin import report
-from hf_decentral.plugin.figures import RunSummary, compute_figures, format_report
+from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.run import plain_loop
 from hf_decentral.run.plain_loop import PlainLoop
@@ -76,7 +76,7 @@ def lines(waited, link, sent=1.25e6, averaged=0.0, **more):
     """Steps of 1 s on two hosts, where DDP would send 8 Mbit."""
     totals = Totals(11, 10.0, waited, sent, 1e7, averaged_bytes=averaged)
     measured = RunSummary("host", [[totals]] * 2, {0: 0.3, 1: 0.6}, {0: "a", 1: "b"}, link, **more)
-    return format_report(measured, compute_figures(measured))
+    return format_report(measured, compute_run_metrics(measured))
 
 
 def test_the_verdict_claims_only_what_the_bounds_allow():

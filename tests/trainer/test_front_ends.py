@@ -11,7 +11,7 @@ from transformers import BertConfig, BertForSequenceClassification, T5Config, T5
 
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments, losses
-from hf_decentral.trainer.losses import ignores_label_count
+from hf_decentral.trainer.losses import ignores_num_items_in_batch
 from tests.checkpoint.test_preemption import SignalAt
 from tests.processes import run
 from tests.trainer import runs
@@ -60,4 +60,4 @@ def test_multiplied_losses_are_named_and_recompiled_methods_keep_our_behaviour(t
 
 def test_which_models_ignore_the_label_count():
     t5 = T5ForConditionalGeneration(T5Config(vocab_size=4, d_model=4, d_kv=2, d_ff=4, num_layers=1))
-    assert ignores_label_count(t5) and not ignores_label_count(runs.model())
+    assert ignores_num_items_in_batch(t5) and not ignores_num_items_in_batch(runs.model())

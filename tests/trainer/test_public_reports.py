@@ -13,7 +13,7 @@ from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError, LaunchError, SettingsError
 from hf_decentral.plugin import launch
-from hf_decentral.trainer.upstream import check_overrides
+from hf_decentral.trainer.upstream import check_overridden_methods_exist
 from tests.processes import run
 from tests.trainer.runs import Rows, model, settings, trainer, weights
 
@@ -154,7 +154,7 @@ def test_other_accelerators_are_refused(kind):
 
 
 def test_a_method_that_transformers_has_renamed_is_noticed(monkeypatch):
-    check_overrides()
+    check_overridden_methods_exist()
     monkeypatch.delattr(Trainer, "_finalize_training")
     with pytest.raises(LaunchError, match="_finalize_training"):
-        check_overrides()
+        check_overridden_methods_exist()

@@ -19,8 +19,8 @@ from transformers.trainer_callback import CallbackHandler, TrainerCallback, Trai
 from transformers.trainer_utils import has_length, sort_checkpoints
 
 from hf_decentral.trainer.arguments import DecentralizedArguments
-from hf_decentral.trainer.lockstep import _AGREED_AT, _FLAGS, AgreedCallbacks
-from hf_decentral.trainer.preemption import Preemptible
+from hf_decentral.trainer.lockstep import _AGREED_AT, _FLAGS, SyncedCallbackHandler
+from hf_decentral.trainer.preemption import SaveOnSignalMixin
 from hf_decentral.trainer.trainers import Decentralized
 
 PARAMETERS: dict[Callable[..., Any], list[str]] = {
@@ -153,9 +153,9 @@ def overridden(ours: type, theirs: Iterable[type]) -> list[Callable[..., Any]]:
 def test_everything_that_is_overridden_is_listed_above() -> None:
     pairs = (
         (Decentralized, (Trainer,)),
-        (Preemptible, (Trainer,)),
+        (SaveOnSignalMixin, (Trainer,)),
         (DecentralizedArguments, (TrainingArguments,)),
-        (AgreedCallbacks, (CallbackHandler,)),
+        (SyncedCallbackHandler, (CallbackHandler,)),
     )
     results = [function for ours, theirs in pairs for function in overridden(ours, theirs)]
     missing = [named(f) for f in results if f not in PARAMETERS]
