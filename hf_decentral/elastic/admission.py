@@ -14,8 +14,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import open_store, own_address
-from hf_decentral.elastic.quorum import MAX_FAILED_JOINS, REFUSAL_TIMEOUTS, Status, on_loopback
+from hf_decentral.elastic.group import find_own_address, open_store
+from hf_decentral.elastic.quorum import MAX_FAILED_JOINS, REFUSAL_TIMEOUTS, HostStatus, has_loopback_address
 from hf_decentral.errors import SettingsError
 from hf_decentral.network import get_source_address, split_address
 
@@ -23,7 +23,7 @@ _CONNECT_SECONDS, _RETRY_SECONDS, _TRIES = 5.0, 0.5, 3
 _TRIAL_STEPS = 2  # a gossiping host first exchanges in its second step
 
 
-class Reachability:
+class ReachabilityTester:
     """Tests whether this host can connect to the other hosts' TCPStores, and serves its own for
     their tests.
 
@@ -31,22 +31,22 @@ class Reachability:
         notify: called when a test has ended.
     """
 
-    def __init__(self, config: ElasticConfig, status: Status, notify: Callable[[], None]) -> None:
+    def __init__(self, config: ElasticConfig, status: HostStatus, notify: Callable[[], None]) -> None:
         self._status, self._notify = status, notify
         self._timeout = min(_CONNECT_SECONDS, config.comm_timeout)
         self._stores: list[object] = []
         self._tests: dict[str, list[str]] = {}  # by store; empty until the outcome is known
-        self._open_store(own_address(config.lighthouse))
+        self._open_store(find_own_address(config.lighthouse))
 
     def _open_store(self, address: str) -> None:
         store, self._status.store = open_store(address)
         self._stores.append(store)  # a group may be forming on an earlier one
 
-    def update(self, everybody: Sequence[Status]) -> None:
+    def update_connection_tests(self, everybody: Sequence[HostStatus]) -> None:
         """Start connection tests between joining hosts and all others, and publish the finished results."""
         me = self._status
         others = [host for host in everybody if host.name != me.name and host.run == me.run]
-        self._leave_loopback(others)
+        self._move_store_off_loopback(others)
         due = {host.store for host in others if not (host.committed and me.committed)}
         # Successes outlast a join, so that a host that was left behind returns at once.
         live = {host.store for host in others} if everybody else set(self._tests)
@@ -56,9 +56,9 @@ class Reachability:
             threading.Thread(
                 target=self._test_connection, args=arguments, name="hf_decentral probe", daemon=True
             ).start()
-        self.publish()
+        self.publish_results()
 
-    def publish(self) -> None:
+    def publish_results(self) -> None:
         """Write the results of finished connection tests into the status that the other hosts read."""
         self._status.reached = {store: test[0] for store, test in self._tests.items() if test}
 
@@ -74,16 +74,16 @@ class Reachability:
         outcome.append(problem)
         self._notify()
 
-    def _leave_loopback(self, others: Sequence[Status]) -> None:
+    def _move_store_off_loopback(self, others: Sequence[HostStatus]) -> None:
         """Move this host's TCPStore from a loopback address to the interface that routes to the other hosts.
 
         This is needed on the host that was given the lighthouse's address as localhost.
         """
-        if not on_loopback(self._status) or os.environ.get("GLOO_SOCKET_IFNAME"):
+        if not has_loopback_address(self._status) or os.environ.get("GLOO_SOCKET_IFNAME"):
             return
         for host in sorted(others, key=lambda host: (not host.committed, host.name)):
             with suppress(OSError, ValueError):
-                if not on_loopback(host):
+                if not has_loopback_address(host):
                     # Numeric only: looking up a name would hold up the quorum.
                     own = get_source_address(str(ipaddress.ip_address(split_address(host.store)[0])))
                     if not ipaddress.ip_address(own).is_loopback:
@@ -95,44 +95,44 @@ class Reachability:
         self._stores.clear()
 
 
-class JoinRecord:
+class JoinFailureTracker:
     """Counts failed attempts to join the run, by slot (host index), since a restarted host has a new name."""
 
-    def __init__(self, config: ElasticConfig, status: Status) -> None:
+    def __init__(self, config: ElasticConfig, status: HostStatus) -> None:
         self._status, self._refusal_seconds = status, REFUSAL_TIMEOUTS * config.comm_timeout
         self._failures: dict[int, tuple[int, float]] = {}  # their number, and the time of the last
         self._joined_at: dict[int, int] = {}
 
-    def count_failure(self, slots: Iterable[int]) -> None:
+    def count_failed_join(self, slots: Iterable[int]) -> None:
         """Count one failed join for each of these slots (host indices)."""
         now = time.monotonic()
         self._failures = self._failures | {s: (self._failures.get(s, (0, now))[0] + 1, now) for s in slots}
 
-    def begin_trial(self, slots: Iterable[int], step: int) -> None:
+    def watch_new_members(self, slots: Iterable[int], step: int) -> None:
         """Record that these hosts joined at ``step``; losing one in its first steps counts as a
         failed join.
         """
         self._joined_at |= dict.fromkeys(slots, step)
 
-    def on_trial(self, slot: int) -> bool:
+    def has_just_joined(self, slot: int) -> bool:
         """Return whether the host in this slot joined so recently that losing it would count as a failed
         join.
         """
         return slot in self._joined_at
 
-    def review_trials(self, step: int, live: Collection[int]) -> None:
+    def review_new_members(self, step: int, live: Collection[int]) -> None:
         """Count a failed join for each just-joined host that is not in ``live``, and stop watching those that
         have survived their first steps.
         """
-        self.count_failure(slot for slot in self._joined_at if slot not in live)
+        self.count_failed_join(slot for slot in self._joined_at if slot not in live)
         self._joined_at = {
             s: at for s, at in self._joined_at.items() if s in live and step < at + _TRIAL_STEPS
         }
         self._failures = {
-            s: entry for s, entry in self._failures.items() if s not in live or self.on_trial(s)
+            s: entry for s, entry in self._failures.items() if s not in live or self.has_just_joined(s)
         }
 
-    def publish(self) -> None:
+    def publish_results(self) -> None:
         """Write the counts of failed joins into the status that the other hosts read.
 
         A slot that has been refused long enough gets one more try.

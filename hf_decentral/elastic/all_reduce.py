@@ -16,9 +16,9 @@ from torch.autograd import Variable
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.elastic.buffers import Buffers
-from hf_decentral.elastic.gradient_mean import GradientMean, HostNote, dense_gradient
-from hf_decentral.elastic.group import GroupBroken, Tag
+from hf_decentral.elastic.buffers import PersistentBuffers
+from hf_decentral.elastic.gradient_mean import GradientAverager, HostScalars, get_or_create_grad
+from hf_decentral.elastic.group import GroupBroken, MessageTag
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.engine import replicas
 from hf_decentral.engine.all_reduce import comm_hook
@@ -31,12 +31,12 @@ class _GradientHooks:
     """Autograd and DDP hooks that hand each gradient to the average between hosts during backward."""
 
     def __init__(self) -> None:
-        self.mean: GradientMean | None = None
+        self.mean: GradientAverager | None = None
         self.names: dict[int, str] = {}
 
-    def on_accumulate(self, p: Tensor) -> None:
+    def submit_accumulated_grad(self, p: Tensor) -> None:
         if self.mean is not None:
-            self.mean.offer(self.names[id(p)], p.grad)
+            self.mean.submit_gradient(self.names[id(p)], p.grad)
 
     def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:
         default_group: Any = None
@@ -44,7 +44,7 @@ class _GradientHooks:
         if self.mean is not None:
             for p, gradient in zip(bucket.parameters(), bucket.gradients(), strict=True):
                 if id(p) in self.names and p.is_contiguous():  # the bucket's views ignore other layouts
-                    self.mean.offer(self.names[id(p)], gradient, future.wait)
+                    self.mean.submit_gradient(self.names[id(p)], gradient, future.wait)
         return future
 
 
@@ -59,10 +59,10 @@ class ElasticAllReduce(ElasticHandler):
         super().__init__(*args)
         self.loss_offset = 0.0
         self._gradient_hooks = _GradientHooks()
-        self._mean: GradientMean | None = None
+        self._mean: GradientAverager | None = None
         self._reduced = self._rates_differ = self._in_backward = self._queued = False
         self._overlaps, self._wants_check = True, False
-        self._buffers = Buffers([])
+        self._buffers = PersistentBuffers([])
         self._step, self._losses = 0, list[Tensor]()
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
@@ -74,14 +74,15 @@ class ElasticAllReduce(ElasticHandler):
 
     def _register_hooks(self) -> None:
         self._gradient_hooks.names = {id(p): name for name, p in self._params.items()}
-        self._buffers = Buffers(self.models)
+        self._buffers = PersistentBuffers(self.models)
         params: list[Any] = list(self._params.values())
         self._hooks += [
             p.register_post_accumulate_grad_hook(self._average_after_extra_backward) for p in params
         ]
         if self.config.workers == 1:
             self._hooks += [
-                p.register_post_accumulate_grad_hook(self._gradient_hooks.on_accumulate) for p in params
+                p.register_post_accumulate_grad_hook(self._gradient_hooks.submit_accumulated_grad)
+                for p in params
             ]
 
     def begin_step(self, step: int) -> None:
@@ -101,7 +102,7 @@ class ElasticAllReduce(ElasticHandler):
             own = torch.tensor(count, dtype=torch.float64, device="cpu")
             return float(self._membership.wait([self._membership.group.gather(own)])[0].mean())
 
-        return self._run_on_first_process(lambda: self._membership.collective(attempt))
+        return self._run_on_first_process(lambda: self._membership.run_collective_with_retry(attempt))
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Record the loss, so that it is averaged over the hosts together with the gradients."""
@@ -116,7 +117,7 @@ class ElasticAllReduce(ElasticHandler):
         syncs = syncs and all(getattr(model, "require_backward_grad_sync", True) for model in self.models)
         with super().backward(syncs):
             overlaps = syncs and self._overlaps and self._host.leads
-            self._gradient_hooks.mean = self._get_gradient_mean() if overlaps else None
+            self._gradient_hooks.mean = self._get_gradient_averager() if overlaps else None
             self._in_backward = True
             try:
                 yield
@@ -130,15 +131,15 @@ class ElasticAllReduce(ElasticHandler):
         own, self._losses, self._queued = float(sum(self._losses)), [], False
         host_loss = sum(self.gather(own)) / self.config.workers
         names, loss, checks = self._run_on_first_process(partial(self._average_between_hosts, host_loss))
-        self._host.broadcast_([dense_gradient(self._params[name]) for name in names])
+        self._host.broadcast_([get_or_create_grad(self._params[name]) for name in names])
         self.loss_offset += loss - own
         if checks:
             self._wants_check = False
             self._repair_replicas()
 
     def _average_between_hosts(self, loss: float) -> tuple[list[str], float, bool]:
-        mean, buffers = self._membership.collective(partial(self._try_average, loss))
-        _copy_into(self._buffers.tensors(), buffers)
+        mean, buffers = self._membership.run_collective_with_retry(partial(self._try_average_gradients, loss))
+        _copy_values_into(self._buffers.list_tensors(), buffers)
         mean_loss = sum(note.loss for note in mean.notes) / len(mean.notes)
         return mean.apply(), mean_loss, any(note.wants_check for note in mean.notes)
 
@@ -152,23 +153,23 @@ class ElasticAllReduce(ElasticHandler):
         # Queued twice, to run after DDP's own callback, which writes the mean of this host.
         engine.queue_callback(lambda: engine.queue_callback(self._average_gradients))
 
-    def _get_gradient_mean(self) -> GradientMean:
+    def _get_gradient_averager(self) -> GradientAverager:
         group = self._membership.group
         if self._mean is None or self._mean.group is not group:
             self._mean = None  # frees its buffers first
             whole = group.size == self.elastic.slots  # compiling for another size would prolong a recovery
-            with self._membership.compiling():
-                self._mean = GradientMean(group, self._params, self.config.averaging, fuse=whole)
+            with self._membership.extend_stall_deadline():
+                self._mean = GradientAverager(group, self._params, self.config.averaging, fuse=whole)
         return self._mean
 
-    def _try_average(self, loss: float) -> tuple[GradientMean, list[Tensor] | None]:
-        mean = self._get_gradient_mean()
+    def _try_average_gradients(self, loss: float) -> tuple[GradientAverager, list[Tensor] | None]:
+        mean = self._get_gradient_averager()
         if mean.stale:  # nested backward passes, as in a cached contrastive loss
             self._overlaps = False
             raise GroupBroken("a gradient changed after it was sent; all are now sent after backward")
         rate = max(float(group.get("lr") or 0) for held in self.optimizers for group in held.param_groups)
-        jobs, buffers = mean.finish(HostNote(rate, loss, self._wants_check)), self._buffers.tensors()
-        jobs.append(mean.group.broadcast(buffers, Tag.BUFFERS) if buffers else lambda timeout: None)
+        jobs, buffers = mean.finish(HostScalars(rate, loss, self._wants_check)), self._buffers.list_tensors()
+        jobs.append(mean.group.broadcast(buffers, MessageTag.BUFFERS) if buffers else lambda timeout: None)
         *_, first_hosts_buffers = self._membership.wait(jobs)
         self._warn_if_rates_differ([note.learning_rate for note in mean.notes])
         return mean, first_hosts_buffers
@@ -182,7 +183,7 @@ class ElasticAllReduce(ElasticHandler):
                 *(min(rates), max(rates)),
             )
 
-    def _before_update(self) -> None:
+    def _prepare_optimizer_step(self) -> None:
         if not self._reduced:
             raise ParameterError(
                 "the optimizer stepped with gradients that were not averaged between the hosts",
@@ -211,12 +212,12 @@ class ElasticAllReduce(ElasticHandler):
         if inside and self._host.leads:
             replicas.warn_of_repair(inside, self._step, f"processes {inside.replicas}", "this host's first")
         names = {
-            *self._run_on_first_process(partial(self._repair_hosts, own)),
+            *self._run_on_first_process(partial(self._resync_weights_between_hosts, own)),
             *(inside.names if inside else ()),
         }
         self._host.broadcast_([p.data for name, p in self._params.items() if name in names])
 
-    def _repair_hosts(self, fingerprints: Tensor) -> list[str]:
+    def _resync_weights_between_hosts(self, fingerprints: Tensor) -> list[str]:
         membership = self._membership
 
         def attempt() -> tuple[list[int], replicas.Drift | None, list[Tensor] | None]:
@@ -224,13 +225,13 @@ class ElasticAllReduce(ElasticHandler):
             drift = replicas.find_drift(self._params, *membership.wait([group.gather(fingerprints)]))
             if drift is None:
                 return slots, None, None
-            sending = group.broadcast([self._params[name] for name in drift.names], Tag.BUFFERS)
+            sending = group.broadcast([self._params[name] for name in drift.names], MessageTag.BUFFERS)
             return slots, drift, membership.wait([sending])[0]
 
-        slots, drift, values = membership.collective(attempt)
+        slots, drift, values = membership.run_collective_with_retry(attempt)
         if drift is None:
             return []
-        _copy_into([self._params[name] for name in drift.names], values)
+        _copy_values_into([self._params[name] for name in drift.names], values)
         differing = [slots[rank] for rank in drift.replicas]
         replicas.warn_of_repair(drift, self._step, f"slots {differing}", f"slot {slots[0]}")
         return drift.names
@@ -238,10 +239,10 @@ class ElasticAllReduce(ElasticHandler):
     def leave(self) -> None:
         """Leave the run, and free the copy of the gradients."""
         super().leave()
-        self._mean, self._buffers = None, Buffers([])
+        self._mean, self._buffers = None, PersistentBuffers([])
 
 
-def _copy_into(tensors: Sequence[Tensor], values: Sequence[Tensor] | None) -> None:
+def _copy_values_into(tensors: Sequence[Tensor], values: Sequence[Tensor] | None) -> None:
     if values is not None:
         for tensor, value in zip(tensors, values, strict=True):
             tensor.data.copy_(value)  # a graph that was kept for another backward pass may have saved it

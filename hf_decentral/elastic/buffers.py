@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from hf_decentral.averaging.rules import is_worker_local
 
 
-class Buffers:
+class PersistentBuffers:
     """The persistent buffers of some models, such as BatchNorm's statistics or a codebook."""
 
     def __init__(self, models: Sequence[nn.Module]) -> None:
@@ -23,6 +23,6 @@ class Buffers:
             if name not in module._non_persistent_buffers_set and not is_worker_local(buffer)
         ]
 
-    def tensors(self) -> list[Tensor]:
+    def list_tensors(self) -> list[Tensor]:
         """Return the models' current persistent buffer tensors."""
         return [getattr(module, name) for module, name in self._places]

@@ -14,7 +14,7 @@ Chunk = list[tuple[Tensor, Tensor]]
 """Pairs of a part of a tensor and its place in a buffer."""
 
 
-def new_buffers(count: int, tensors: Iterable[Tensor]) -> Tensor:
+def allocate_transfer_buffers(count: int, tensors: Iterable[Tensor]) -> Tensor:
     """Allocate ``count`` CPU transfer buffers as the rows of a uint8 tensor, pinned if any of ``tensors`` is
     on a GPU.
     """
@@ -36,7 +36,7 @@ def _split_tensor(tensor: Tensor) -> Iterator[Tensor]:
             yield from _split_tensor(row)
 
 
-def cut_chunks(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
+def split_into_chunks(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
     """Lay tensors out in fixed-size transfer buffers, which are reused in turn, without copying any data.
 
     Yields the used bytes of each buffer, and pairs of a tensor slice and its view in that buffer.
@@ -56,10 +56,10 @@ def cut_chunks(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Ten
 
 def hash_tensors(tensors: list[Tensor]) -> Iterator[int]:
     """Yield a 56-bit hash of each tensor."""
-    buffers = new_buffers(1, tensors)
+    buffers = allocate_transfer_buffers(1, tensors)
     for tensor in tensors:
         hashed = hashlib.sha256()
-        for data, chunk in cut_chunks([tensor], buffers):
+        for data, chunk in split_into_chunks([tensor], buffers):
             data.zero_()  # the gaps between parts
             for part, place in chunk:
                 place.copy_(part)

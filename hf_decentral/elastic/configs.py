@@ -21,7 +21,7 @@ _LONGEST = 80  # characters of a value; hosts publish all of them twice a second
 _COMPARED_ROWS = 64
 
 
-def describe_configs(model: nn.Module) -> dict[str, str]:
+def describe_model_configs(model: nn.Module) -> dict[str, str]:
     """Return the fields of a model's transformers and PEFT configs as ``{label: text}``, to compare between
     hosts.
     """
@@ -55,11 +55,11 @@ def _get_config_fields(config: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def _format_value(value: Any) -> str:
-    text = json.dumps(value, sort_keys=True, default=_to_comparable)
+    text = json.dumps(value, sort_keys=True, default=_to_comparable_json)
     return text if len(text) <= _LONGEST else f"hash {digest(text)}"
 
 
-def _to_comparable(value: Any) -> Any:
+def _to_comparable_json(value: Any) -> Any:
     """Convert a value that JSON cannot encode to a form that is equal in all processes: a set to a sorted
     list, any other object to its class name.
     """

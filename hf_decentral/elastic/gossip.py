@@ -12,10 +12,17 @@ from torch import Tensor, nn
 
 from hf_decentral import topology
 from hf_decentral.codecs.tiles import choose_chunk_size
-from hf_decentral.elastic.buffers import Buffers
-from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, choose_plain_chunk_size, mean_steps
+from hf_decentral.elastic.buffers import PersistentBuffers
+from hf_decentral.elastic.group import (
+    Group,
+    GroupBroken,
+    Job,
+    MessageTag,
+    choose_unquantized_chunk_size,
+    yield_mean_exchanges,
+)
 from hf_decentral.elastic.handler import ElasticHandler
-from hf_decentral.elastic.staging import Staging
+from hf_decentral.elastic.staging import CudaStaging
 from hf_decentral.errors import LeftBehind, ParameterError
 from hf_decentral.rounds import Round
 
@@ -36,12 +43,12 @@ class ElasticGossip(ElasticHandler):
 
     def begin_step(self, step: int) -> None:
         """Admit hosts that wait to join, and start sending this host's weights to its neighbours."""
-        self._before_update()  # the loss scaler may have skipped the last update
+        self._prepare_optimizer_step()  # the loss scaler may have skipped the last update
         super().begin_step(step)
         self._due = True
 
     def _begin_step(self, step: int) -> None:
-        self._check_finite(step)  # before this host can become a donor
+        self._check_weights_finite(step)  # before this host can become a donor
         super()._begin_step(step)
         # Survivors may be a few steps apart. Those behind catch up alone.
         if step > self._membership.formed_at:
@@ -50,17 +57,20 @@ class ElasticGossip(ElasticHandler):
             if round.senders(group.rank) or round.receivers(group.rank):
                 wire = torch.bfloat16 if self.config.averaging == "bf16" else torch.float32
                 own = _flatten(list(self._params.values())).to(wire)
-                self._round = group, group.run(partial(_exchange_weights, group, round, own, Staging(own)))
+                self._round = (
+                    group,
+                    group.run(partial(_exchange_weights, group, round, own, CudaStaging(own))),
+                )
 
-    def _check_finite(self, step: int) -> None:
+    def _check_weights_finite(self, step: int) -> None:
         """Leave the run and raise if this host's weights are not finite, so that NaN does not spread.
 
         Joining again replaces the weights and the optimizer state.
         """
-        if _is_finite(list(self._params.values())):
+        if _are_weights_finite(list(self._params.values())):
             self._steps_since_recovery += 1
             return
-        self._membership.withdraw()
+        self._membership.leave_and_invalidate_state()
         self._recoveries = 1 if self._steps_since_recovery > 1 else self._recoveries + 1
         problem = f"the weights of slot {self.elastic.slot} are not finite after {step} steps"
         if not self._steps_since_recovery or self._recoveries > _MAX_RECOVERIES:
@@ -79,13 +89,13 @@ class ElasticGossip(ElasticHandler):
             step,
         )
 
-    def _before_update(self) -> None:
+    def _prepare_optimizer_step(self) -> None:
         due, self._due = self._due, False
-        if due and self._run_on_first_process(self._combine):
+        if due and self._run_on_first_process(self._mix_in_neighbour_weights):
             self._host.broadcast_(list(self._params.values()))
 
     @torch.no_grad()
-    def _combine(self) -> bool:
+    def _mix_in_neighbour_weights(self) -> bool:
         """Wait for the neighbours' weights and mix them into this host's; return whether the weights changed.
 
         If the exchange fails, nothing of it is applied.
@@ -105,43 +115,52 @@ class ElasticGossip(ElasticHandler):
     def average_parameters(self, model: nn.Module) -> None:
         """Give every host the mean of the trained weights and buffers. Collective over the live hosts."""
         if self.joined:
-            self._before_update()
-            self._run_on_first_process(self._average_over_hosts)
-            self._host.broadcast_(self._averaged_tensors())
+            self._prepare_optimizer_step()
+            self._run_on_first_process(self._average_weights_over_hosts)
+            self._host.broadcast_(self._list_tensors_to_average())
 
-    def _averaged_tensors(self) -> list[Tensor]:
-        buffers = [buffer for buffer in Buffers(self.models).tensors() if buffer.is_floating_point()]
+    def _list_tensors_to_average(self) -> list[Tensor]:
+        buffers = [
+            buffer for buffer in PersistentBuffers(self.models).list_tensors() if buffer.is_floating_point()
+        ]
         return [*self._params.values(), *buffers]
 
     def finish(self) -> None:
         """End training together, with the mean of the weights on every host."""
-        self._before_update()
-        tensors = self._averaged_tensors()
+        self._prepare_optimizer_step()
+        tensors = self._list_tensors_to_average()
         super().finish()
         self._host.broadcast_(tensors)
 
-    def _wait_for_end(self) -> None:
-        self._membership.await_end()  # or an early end could meet the mean of a later evaluation
-        self._average_over_hosts()
-        super()._wait_for_end()
+    def _wait_for_others_to_finish(self) -> None:
+        self._membership.wait_for_all_to_finish()  # or an early end could meet the mean of a later evaluation
+        self._average_weights_over_hosts()
+        super()._wait_for_others_to_finish()
 
     @torch.no_grad()
-    def _average_over_hosts(self) -> None:
+    def _average_weights_over_hosts(self) -> None:
         """Replace the weights by their mean over the hosts whose weights are finite.
 
         One extra element in the reduced vector counts those hosts.
         """
-        membership, params = self._membership, self._averaged_tensors()
-        if not (finite := _is_finite(list(self._params.values()))):
+        membership, params = self._membership, self._list_tensors_to_average()
+        if not (finite := _are_weights_finite(list(self._params.values()))):
             logger.warning("The weights of slot %d are not finite; the mean omits them.", self.elastic.slot)
 
         def attempt() -> Tensor:
             group, flat = membership.group, _flatten([*params, params[0].new_ones(1)])
-            chunks = torch.split(flat if finite else flat.zero_(), choose_plain_chunk_size(flat, group.size))
-            membership.wait([group.reduce(mean_steps(p, group.size, p.dtype), Tag.MEAN, p) for p in chunks])
+            chunks = torch.split(
+                flat if finite else flat.zero_(), choose_unquantized_chunk_size(flat, group.size)
+            )
+            membership.wait(
+                [
+                    group.reduce(yield_mean_exchanges(p, group.size, p.dtype), MessageTag.MEAN, p)
+                    for p in chunks
+                ]
+            )
             return flat[:-1].div_(float(flat[-1]))
 
-        for p, mean in _unflatten(membership.collective(attempt), params):
+        for p, mean in _unflatten(membership.run_collective_with_retry(attempt), params):
             p.copy_(mean)
 
     @contextmanager
@@ -152,8 +171,8 @@ class ElasticGossip(ElasticHandler):
         if self._averaged or not self.joined:
             yield model
             return
-        self._before_update()
-        own = [(p, p.detach().to("cpu", copy=True)) for p in self._averaged_tensors()]
+        self._prepare_optimizer_step()
+        own = [(p, p.detach().to("cpu", copy=True)) for p in self._list_tensors_to_average()]
         self.average_parameters(model)
         self._averaged = True
         try:
@@ -164,7 +183,7 @@ class ElasticGossip(ElasticHandler):
                 p.detach().copy_(saved)
 
 
-def _exchange_weights(group: Group, round: Round, own: Tensor, staging: Staging) -> Tensor:
+def _exchange_weights(group: Group, round: Round, own: Tensor, staging: CudaStaging) -> Tensor:
     """Exchange weights with this round's neighbours, and return the update to add to this host's weights.
 
     The update is the sum of ``mixing weight * (neighbour's weights - own)``. Adding differences preserves the
@@ -175,7 +194,7 @@ def _exchange_weights(group: Group, round: Round, own: Tensor, staging: Staging)
         received = {peer: staging.empty(len(own), dtype=own.dtype) for peer in round.senders(group.rank)}
     inbox = [(peer, chunk) for peer, theirs in received.items() for chunk in torch.split(theirs, size)]
     outbox = [(peer, chunk) for peer in round.receivers(group.rank) for chunk in torch.split(sent, size)]
-    group.finish(group.post(Tag.ROUND, inbox, outbox))
+    group.finish(group.post(MessageTag.ROUND, inbox, outbox))
     with staging.on_side_stream():
         change = torch.zeros_like(own, dtype=torch.float32)
         for peer, weight in round.rows[group.rank]:
@@ -186,7 +205,7 @@ def _exchange_weights(group: Group, round: Round, own: Tensor, staging: Staging)
     return change
 
 
-def _is_finite(params: Sequence[Tensor]) -> bool:
+def _are_weights_finite(params: Sequence[Tensor]) -> bool:
     """Return whether the weights and their squares are finite, so that 1e30 counts as diverged."""
     norms = [torch.linalg.vector_norm(p.detach(), dtype=torch.float32) for p in params]
     return bool(torch.stack(norms).square().isfinite().all())

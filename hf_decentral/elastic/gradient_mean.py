@@ -13,13 +13,19 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.elastic.group import Group, Job, Tag, choose_plain_chunk_size, mean_steps
+from hf_decentral.elastic.group import (
+    Group,
+    Job,
+    MessageTag,
+    choose_unquantized_chunk_size,
+    yield_mean_exchanges,
+)
 from hf_decentral.engine.all_reduce import MIN_ELEMENTS_TO_COMPILE
 from hf_decentral.engine.reduction import Reduction
 from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps
 
 
-class HostNote(NamedTuple):
+class HostScalars(NamedTuple):
     """The scalars that a host sends with its gradients."""
 
     learning_rate: float
@@ -27,7 +33,7 @@ class HostNote(NamedTuple):
     wants_check: float
 
 
-class GradientMean:
+class GradientAverager:
     """Averages copies of the gradients over one group of hosts, so that the originals survive for a retry.
 
     Quantization residuals end with the group: after a failed exchange they would count a gradient twice.
@@ -45,19 +51,19 @@ class GradientMean:
         flat = next(iter(params.values())).new_empty(sum(sizes), dtype=torch.float32)
         self.means = dict(zip(self._params, torch.split(flat, sizes), strict=True))
         self.used: list[bool] = []
-        self.notes: list[HostNote] = []
+        self.notes: list[HostScalars] = []
         self.stale, self._flat = False, flat
         self._reduction: Reduction | None = None
         self._chunks: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
         if averaging in QUANTIZED and group.size > 1:
-            self._split_quantized(
+            self._plan_quantized_chunks(
                 QUANTIZED[averaging], flat.device, fuse and len(flat) >= MIN_ELEMENTS_TO_COMPILE
             )
         else:
-            self._split_plain(flat, sizes, torch.bfloat16 if averaging == "bf16" else flat.dtype)
-        self._reset()
+            self._plan_unquantized_chunks(flat, sizes, torch.bfloat16 if averaging == "bf16" else flat.dtype)
+        self._reset_pending_gradients()
 
-    def _split_quantized(self, bits: int, device: torch.device, fuse: bool) -> None:
+    def _plan_quantized_chunks(self, bits: int, device: torch.device, fuse: bool) -> None:
         shapes = {name: list(p.shape) or [1] for name, p in self._params.items()}
         reduction = self._reduction = Reduction(
             shapes, bits, Position(self.group.rank, self.group.size), device
@@ -69,25 +75,25 @@ class GradientMean:
         order = {name: index for index, name in enumerate(shapes)}
         self._chunks.sort(key=lambda chunk: max(order[name] for name in chunk[0]))
 
-    def _split_plain(self, flat: Tensor, sizes: list[int], wire: torch.dtype) -> None:
+    def _plan_unquantized_chunks(self, flat: Tensor, sizes: list[int], wire: torch.dtype) -> None:
         names, ends, size = (
             list(self.means),
             list(accumulate(sizes)),
-            choose_plain_chunk_size(flat, self.group.size),
+            choose_unquantized_chunk_size(flat, self.group.size),
         )
         for start in range(0, len(flat), size):
             inside = names[bisect_left(ends, start + 1) : bisect_left(ends, start + size) + 1]
             self._chunks.append(
-                (inside, partial(mean_steps, flat[start : start + size], self.group.size, wire))
+                (inside, partial(yield_mean_exchanges, flat[start : start + size], self.group.size, wire))
             )
 
-    def _reset(self) -> None:
+    def _reset_pending_gradients(self) -> None:
         self._unsent = deque(self._chunks)
         self._offered: set[str] = set()
         self._uncopied: list[tuple[str, Tensor | None, Job | None]] = []
         self._jobs: list[Job] = []
 
-    def offer(self, name: str, gradient: Tensor | None, ready: Job | None = None) -> None:
+    def submit_gradient(self, name: str, gradient: Tensor | None, ready: Job | None = None) -> None:
         """Queue a parameter's gradient for averaging, and start to reduce every chunk whose gradients are all
         queued.
 
@@ -103,7 +109,7 @@ class GradientMean:
         # In a fixed order, since hosts may use different parameters.
         while self._unsent and self._offered.issuperset(self._unsent[0][0]):
             steps = self._copy_then_reduce(self._uncopied, self._unsent.popleft()[1]())
-            self._jobs.append(self.group.reduce(steps, Tag.GRADIENTS, self._flat))
+            self._jobs.append(self.group.reduce(steps, MessageTag.GRADIENTS, self._flat))
             self._uncopied = []
 
     def _copy_then_reduce(
@@ -118,24 +124,27 @@ class GradientMean:
                 self.means[name].view_as(gradient).copy_(gradient)
         yield from steps
 
-    def finish(self, note: HostNote) -> list[Job]:
+    def finish(self, note: HostScalars) -> list[Job]:
         """Queue the gradients that backward has not queued, send ``note``, and return this step's pending
         reductions.
         """
         for name, p in self._params.items():
             if name not in self._offered:
-                self.offer(name, p.grad)
+                self.submit_gradient(name, p.grad)
         used = torch.tensor(
             [[*note, *(p.grad is not None for p in self._params.values())]], dtype=torch.float32, device="cpu"
         )
-        jobs = [*self._jobs, self.group.reduce(self._gather_used(used), Tag.GRADIENTS)]
-        self._reset()
+        jobs = [
+            *self._jobs,
+            self.group.reduce(self._gather_scalars_and_grad_flags(used), MessageTag.GRADIENTS),
+        ]
+        self._reset_pending_gradients()
         return jobs
 
-    def _gather_used(self, own: Tensor) -> Steps:
+    def _gather_scalars_and_grad_flags(self, own: Tensor) -> Steps:
         received = yield Exchange(Hop.GATHER, own)
-        fields = len(HostNote._fields)
-        self.notes = [HostNote(*row) for row in received[:, :fields].tolist()]
+        fields = len(HostScalars._fields)
+        self.notes = [HostScalars(*row) for row in received[:, :fields].tolist()]
         self.used = received[:, fields:].any(0).tolist()
 
     @torch.no_grad()
@@ -147,11 +156,11 @@ class GradientMean:
             self._reduction.end_step(self._reduction.checksum)
         names = [name for name, used in zip(self.means, self.used, strict=True) if used]
         for name in names:
-            dense_gradient(self._params[name]).copy_(self.means[name].view_as(self._params[name]))
+            get_or_create_grad(self._params[name]).copy_(self.means[name].view_as(self._params[name]))
         return names
 
 
-def dense_gradient(p: Tensor) -> Tensor:
+def get_or_create_grad(p: Tensor) -> Tensor:
     """Return a parameter's gradient, after setting a missing one to zero."""
     if p.grad is None:
         p.grad = torch.zeros_like(p)

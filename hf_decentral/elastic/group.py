@@ -17,7 +17,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
 from hf_decentral.codecs.tiles import choose_chunk_size
-from hf_decentral.elastic.staging import Staging
+from hf_decentral.elastic.staging import CudaStaging
 from hf_decentral.errors import LaunchError
 from hf_decentral.network import get_source_address, join_address, split_address
 from hf_decentral.transport.background import BackgroundThread
@@ -35,7 +35,7 @@ class GroupBroken(Exception):
     """Raised when a host of the current group fails or leaves. Handled internally by forming a new group."""
 
 
-class Tag(IntEnum):
+class MessageTag(IntEnum):
     """Gloo send/recv tags, one for each kind of message. A reduction also uses ``tag + 1``, for its
     all-gather.
     """
@@ -43,7 +43,7 @@ class Tag(IntEnum):
     GRADIENTS, MEAN, ROUND, BARRIER, STATE, END, BUFFERS, SMALL, UNANSWERED = range(0, 18, 2)
 
 
-def own_address(lighthouse: str) -> str:
+def find_own_address(lighthouse: str) -> str:
     """Return this host's IP address for gloo: that of ``GLOO_SOCKET_IFNAME``, or else the one that routes to
     the lighthouse (torchft's coordinator).
     """
@@ -78,7 +78,7 @@ def _translate_gloo_errors() -> Iterator[None]:
         raise GroupBroken(describe_cause(error)) from None
 
 
-def _start_job(lane: BackgroundThread, work: Callable[[], Any]) -> Job:
+def _start_background_job(thread: BackgroundThread, work: Callable[[], Any]) -> Job:
     """Run ``work`` on a background thread, and return a function that waits for its result.
 
     GroupBroken is kept as text until then, since its traceback would keep buffers alive.
@@ -90,7 +90,7 @@ def _start_job(lane: BackgroundThread, work: Callable[[], Any]) -> Job:
         except GroupBroken as error:
             return None, str(error)
 
-    outcome = lane.begin(attempt)
+    outcome = thread.begin(attempt)
 
     def result(timeout: float | None = None) -> Any:
         value, cause = outcome(timeout)
@@ -101,7 +101,7 @@ def _start_job(lane: BackgroundThread, work: Callable[[], Any]) -> Job:
     return result
 
 
-class _PendingHop(NamedTuple):
+class _PendingExchange(NamedTuple):
     """The pending sends and receives of one phase of a reduction, and the receives posted early for
     the next.
     """
@@ -126,11 +126,11 @@ class Group:
     def __init__(self, rank: int, size: int, timeout: float) -> None:
         self.rank, self.size, self._timeout = rank, size, timeout
         self.peers = [peer for peer in range(size) if peer != rank]
-        self.sent_bytes = [0] * max(Tag)
+        self.sent_bytes = [0] * max(MessageTag)
         self._gloo: Any = None
         self._closed = False
-        self._next_barrier: dict[Tag, list[Any]] = {}
-        self._lanes = [BackgroundThread() for _ in range(3)]
+        self._next_barrier: dict[MessageTag, list[Any]] = {}
+        self._threads = [BackgroundThread() for _ in range(3)]
 
     def connect(self, store: str, name: str, address: str) -> None:
         """Connect to the other hosts through the TCPStore at ``store``, and block until gloo's group is
@@ -150,7 +150,7 @@ class Group:
         """Queue ``work`` on the group's background thread, and return a function that waits for its
         result.
         """
-        return _start_job(self._lanes[0], work)
+        return _start_background_job(self._threads[0], work)
 
     def post(self, tag: int, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
         """Start non-blocking receives and sends of ``(rank, contiguous CPU tensor)`` pairs; return their work
@@ -175,7 +175,7 @@ class Group:
                     raise GroupBroken("the group was closed")
                 works.pop(0).wait(timedelta(seconds=timeout or self._timeout))
 
-    def barrier(self, tag: Tag = Tag.BARRIER, timeout: float | None = None) -> None:
+    def barrier(self, tag: MessageTag = MessageTag.BARRIER, timeout: float | None = None) -> None:
         """Block until all members have called this. Takes half a round trip."""
         first, following, own = (
             [(peer, torch.zeros(1, dtype=torch.uint8)) for peer in self.peers] for _ in range(3)
@@ -192,12 +192,12 @@ class Group:
         def exchange() -> Tensor:
             every = torch.stack([own] * self.size)
             inbox, outbox = [(peer, every[peer]) for peer in self.peers], [(peer, own) for peer in self.peers]
-            self.finish(self.post(Tag.SMALL, inbox, outbox))
+            self.finish(self.post(MessageTag.SMALL, inbox, outbox))
             return every
 
         return self.run(exchange)
 
-    def broadcast(self, tensors: Sequence[Tensor], tag: Tag) -> Job:
+    def broadcast(self, tensors: Sequence[Tensor], tag: MessageTag) -> Job:
         """Start to broadcast rank 0's tensors, and return a function that waits for the result.
 
         The result is CPU copies of those tensors, or None on rank 0.
@@ -218,7 +218,7 @@ class Group:
 
         return self.run(transfer)
 
-    def reduce(self, steps: Steps, tag: Tag, like: Tensor | None = None) -> Job:
+    def reduce(self, steps: Steps, tag: MessageTag, like: Tensor | None = None) -> Job:
         """Run the exchanges that the generator ``steps`` yields in the background; return a function that
         waits for them.
 
@@ -228,13 +228,17 @@ class Group:
         Args:
             like: a tensor on the device on which the steps compute; None is the CPU.
         """
-        staging = Staging(like)
+        staging = CudaStaging(like)
         job: Job = lambda: None  # noqa: E731
-        for stage, lane in enumerate(self._lanes):
-            job = _start_job(lane, partial(self._run_stage, steps, job, tag + stage, staging))
+        for stage, thread in enumerate(self._threads):
+            job = _start_background_job(
+                thread, partial(self._run_reduction_stage, steps, job, tag + stage, staging)
+            )
         return job
 
-    def _run_stage(self, steps: Steps, previous: Job, tag: int, staging: Staging) -> _PendingHop | None:
+    def _run_reduction_stage(
+        self, steps: Steps, previous: Job, tag: int, staging: CudaStaging
+    ) -> _PendingExchange | None:
         if self._closed:
             raise GroupBroken("the group was closed")
         if flight := previous():
@@ -253,39 +257,39 @@ class Group:
             following = None if hop.gathers else self._post_receives(tag + 1, parts[0], staging)
             works += self.post(tag, outbox=[(peer, parts[peer]) for peer in self.peers])
             received[self.rank] = parts[self.rank]
-        return _PendingHop(works, received, following)
+        return _PendingExchange(works, received, following)
 
-    def _post_receives(self, tag: int, like: Tensor, staging: Staging) -> tuple[list[Any], Tensor]:
+    def _post_receives(self, tag: int, like: Tensor, staging: CudaStaging) -> tuple[list[Any], Tensor]:
         received = staging.empty(self.size, *like.shape, dtype=like.dtype)
         return self.post(tag, [(peer, received[peer]) for peer in self.peers]), received
 
-    def probe(self, peer: int) -> list[Any]:
+    def check_connection(self, peer: int) -> list[Any]:
         """Test the connection to a peer by posting a receive that is never answered; raise GroupBroken if it
         is closed.
 
         Gloo does not report a closed connection to a receive that is half done.
         """
-        return self.post(Tag.UNANSWERED, [(peer, torch.zeros(1))])
+        return self.post(MessageTag.UNANSWERED, [(peer, torch.zeros(1))])
 
     def close(self) -> None:
         """Close the connections. The threads end by themselves."""
         for peer in self.peers:
             # Gloo's abort() leaves the sockets open, but a receive that times out closes them all.
             with suppress(GroupBroken):
-                self.finish(self.probe(peer), 0.001)
+                self.finish(self.check_connection(peer), 0.001)
         self._closed, self._gloo = True, None
         self._next_barrier.clear()
-        self._lanes = [BackgroundThread() for _ in self._lanes]
+        self._threads = [BackgroundThread() for _ in self._threads]
 
 
-def choose_plain_chunk_size(values: Tensor, hosts: int) -> int:
+def choose_unquantized_chunk_size(values: Tensor, hosts: int) -> int:
     """Return the elements per chunk of an unquantized All-Reduce: a multiple of ``hosts``, to avoid
     padding.
     """
     return choose_chunk_size(len(values), values.is_cpu) // hosts * hosts
 
 
-def mean_steps(values: Tensor, hosts: int, wire: torch.dtype) -> Steps:
+def yield_mean_exchanges(values: Tensor, hosts: int, wire: torch.dtype) -> Steps:
     """Yield the scatter and gather exchanges that replace ``values`` by its mean over the hosts, sent as
     dtype ``wire``.
 

@@ -19,8 +19,8 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import Tag, mean_steps
-from hf_decentral.elastic.host import Host
+from hf_decentral.elastic.group import MessageTag, yield_mean_exchanges
+from hf_decentral.elastic.host import LocalProcessGroup
 from hf_decentral.elastic.membership import EndedEarly, Membership
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_step_loop_error
@@ -59,8 +59,8 @@ class ElasticHandler(SyncHandler):
         self.tally.faults = Faults()
 
     @cached_property
-    def _host(self) -> Host:
-        return Host(self.config.workers)
+    def _host(self) -> LocalProcessGroup:
+        return LocalProcessGroup(self.config.workers)
 
     @property
     def publishes(self) -> bool:
@@ -92,14 +92,14 @@ class ElasticHandler(SyncHandler):
             run: what else must be equal on all hosts, by subject.
             saved: the step of results on this host's disk; a run at an earlier step is refused.
         """
-        state = self._state = self._state or self._create_state(objects, run)
+        state = self._state = self._state or self._create_training_state(objects, run)
         for optimizer in self.optimizers:
             optimizer.zero_grad()
         self.joined = False
         with state.joining():
             step, self.started_run = self._run_on_first_process(lambda: self._membership.join(step, saved))
-            if self._host.lead(lambda: state.received):
-                self._host.share(state, lambda: self._membership.note_progress())
+            if self._host.run_on_first_process(lambda: state.received):
+                self._host.broadcast_state(state, lambda: self._membership.reset_stall_deadline())
         for held in objects.values():
             if isinstance(held, GradScaler) and held.is_enabled():
                 held._per_optimizer_states.clear()  # of the step in which this host was left behind
@@ -108,11 +108,11 @@ class ElasticHandler(SyncHandler):
         self.joined = True
         return step
 
-    def _create_state(self, objects: Mapping[str, Any], run: Mapping[str, object]) -> TrainingState:
+    def _create_training_state(self, objects: Mapping[str, Any], run: Mapping[str, object]) -> TrainingState:
         model = nn.ModuleList(map(_unwrap_model, self.models))
-        trained = self._get_trained_ids()
+        trained = self._get_trained_param_ids()
         self._params = {name: p for name, p in model.named_parameters() if id(p) in trained}
-        _check_parameters(model, self._params, len(trained))
+        _check_parameters_supported(model, self._params, len(trained))
         state = TrainingState(model, self.optimizers, objects)
         if self._host.leads:
             settings = {
@@ -121,19 +121,19 @@ class ElasticHandler(SyncHandler):
                 "the topology": self.topology,
                 "the averaging": self.config.averaging,
                 "the number of processes": self.config.workers,
-                **state.describe(),
+                **state.describe_for_comparison(),
                 "the number of trained weights": sum(p.numel() for p in self._params.values()),
                 **run,
             }
             texts = {subject: str(value) for subject, value in settings.items()}
             size = sum(p.nbytes for p in self._params.values())
             self._membership = Membership(self.elastic, texts, state, self.tally, size)
-        self._hooks = [o.register_step_pre_hook(self._run_before_update) for o in self.optimizers]
+        self._hooks = [o.register_step_pre_hook(self._on_optimizer_pre_step) for o in self.optimizers]
         self._register_hooks()
         atexit.register(self.leave)
         return state
 
-    def _get_trained_ids(self) -> set[int]:
+    def _get_trained_param_ids(self) -> set[int]:
         return {id(p) for optimizer in self.optimizers for p in get_params(optimizer) if p.requires_grad}
 
     def _register_hooks(self) -> None:
@@ -142,10 +142,10 @@ class ElasticHandler(SyncHandler):
         """
 
     @_disable_dynamo
-    def _run_before_update(self, *_: object) -> None:
-        self._before_update()
+    def _on_optimizer_pre_step(self, *_: object) -> None:
+        self._prepare_optimizer_step()
 
-    def _before_update(self) -> None:
+    def _prepare_optimizer_step(self) -> None:
         """Do a subclass's work just before each optimizer step. Does nothing by default."""
 
     def _run_on_first_process(self, work: Callable[[], T]) -> T:
@@ -160,7 +160,7 @@ class ElasticHandler(SyncHandler):
                 return None, [], stop.code
 
         try:
-            result, self.slots, status = self._host.lead(attempt)
+            result, self.slots, status = self._host.run_on_first_process(attempt)
         except LeftBehind:
             self.joined, self.slots = False, []
             raise
@@ -177,7 +177,7 @@ class ElasticHandler(SyncHandler):
         """Admit hosts that wait to join. Call it before a step reads its data, while the training state is
         consistent.
         """
-        if self._get_trained_ids() != set(map(id, self._params.values())):
+        if self._get_trained_param_ids() != set(map(id, self._params.values())):
             raise ParameterError(
                 f"parameters were frozen, unfrozen or added before step {step}",
                 "with a lighthouse the trained parameters stay the same, so that a restarted host fits in",
@@ -204,33 +204,35 @@ class ElasticHandler(SyncHandler):
 
         def attempt() -> float:
             group, own = self._membership.group, torch.tensor([value], dtype=torch.float64, device="cpu")
-            self._membership.wait([group.reduce(mean_steps(own, group.size, own.dtype), Tag.MEAN)])
+            self._membership.wait(
+                [group.reduce(yield_mean_exchanges(own, group.size, own.dtype), MessageTag.MEAN)]
+            )
             return float(own)
 
-        return self._run_on_first_process(lambda: self._membership.collective(attempt))
+        return self._run_on_first_process(lambda: self._membership.run_collective_with_retry(attempt))
 
     def finish(self) -> None:
         """End training together with the other hosts, so that all have the final weights and agree on which
         one writes the results.
         """
-        self._run_on_first_process(self._finish)
+        self._run_on_first_process(self._finish_on_first_process)
         self.leave()
 
-    def _finish(self) -> None:
+    def _finish_on_first_process(self) -> None:
         self._membership.ending = True
         try:
-            self._wait_for_end()
+            self._wait_for_others_to_finish()
         except EndedEarly:
-            self._membership.withdraw()
+            self._membership.leave_and_invalidate_state()
             logger.warning("Slot %d stops early. The others continue, and publish.", self.elastic.slot)
 
-    def _wait_for_end(self) -> None:
+    def _wait_for_others_to_finish(self) -> None:
         membership = self._membership
         membership.patience = self.elastic.comm_timeout  # the others may have finished and gone
         try:
-            membership.await_end()
+            membership.wait_for_all_to_finish()
         except PeerLost as error:
-            membership.slots = sorted(set(membership.slots) - membership.slots_ahead())
+            membership.slots = sorted(set(membership.slots) - membership.find_hosts_at_later_step())
             logger.warning("Finished without the other hosts. %s", str(error).splitlines()[0])
 
     def leave(self) -> None:
@@ -265,7 +267,7 @@ def _unwrap_model(model: nn.Module) -> nn.Module:
     return _unwrap_model(model.module) if isinstance(model, DistributedDataParallel) else model
 
 
-def _check_parameters(model: nn.Module, params: Mapping[str, Tensor], trained: int) -> None:
+def _check_parameters_supported(model: nn.Module, params: Mapping[str, Tensor], trained: int) -> None:
     if not params or len(params) != trained:
         raise ParameterError(
             f"prepared optimizers train {trained} parameters, of which {len(params)} are in prepared models",

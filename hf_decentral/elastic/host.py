@@ -36,7 +36,7 @@ class _HostChannel:
         self._on_progress()
 
 
-class Host:
+class LocalProcessGroup:
     """Shares results and tensors of a host's first process with its other processes. Creating it is
     collective.
     """
@@ -46,7 +46,7 @@ class Host:
         # The first process has the deadlines. In NCCL, waiting through a recovery would trip the watchdog.
         self._group = dist.new_group(backend="gloo", timeout=timedelta(days=7)) if processes > 1 else None
 
-    def lead(self, work: Callable[[], T]) -> T:
+    def run_on_first_process(self, work: Callable[[], T]) -> T:
         """Run ``work`` on the host's first process; all its processes return the result or raise the error.
         Collective.
         """
@@ -65,16 +65,18 @@ class Host:
             raise shared
         return cast(T, result)
 
-    def share(self, state: TrainingState, on_progress: Callable[[], None]) -> None:
+    def broadcast_state(self, state: TrainingState, on_progress: Callable[[], None]) -> None:
         """Copy the training state from the host's first process to its others, calling ``on_progress`` on the
         first after each chunk. Collective.
         """
         if self._group is None:
             return
         if self.leads:
-            transfer.send(_HostChannel(self._group, on_progress), range(1, dist.get_world_size()), state)
+            transfer.send_state(
+                _HostChannel(self._group, on_progress), range(1, dist.get_world_size()), state
+            )
         else:
-            transfer.receive(_HostChannel(self._group), 0, state)
+            transfer.receive_state(_HostChannel(self._group), 0, state)
 
     @torch.no_grad()
     def broadcast_(self, tensors: Sequence[Tensor]) -> None:

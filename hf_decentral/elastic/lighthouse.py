@@ -27,7 +27,7 @@ def require_torchft() -> Any:
     """Return torchft's compiled extension, or raise a LaunchError that says how to install it."""
     os.environ.setdefault("RUST_LOG", "error")  # or it logs every quorum
     try:
-        return _load_extension()
+        return _load_torchft_extension()
     except ImportError as error:
         system, machine, python = platform.system(), platform.machine(), sys.version_info[:2]
         if (system, machine) == ("Linux", "x86_64") and python < (3, 14):  # as in pyproject.toml
@@ -44,7 +44,7 @@ def require_torchft() -> Any:
         ) from error
 
 
-def _load_extension() -> Any:
+def _load_torchft_extension() -> Any:
     """Import torchft's compiled extension without the torchft package, which fails with newer
     opentelemetry.
     """
@@ -88,7 +88,7 @@ def serve(bind: str, heartbeat_timeout: float) -> Iterator[str]:
         server.shutdown()
 
 
-class Client:
+class LighthouseConnection:
     """One host's connection to the torchft lighthouse: sends heartbeats, and reconnects after an outage."""
 
     def __init__(self, address: str, name: str) -> None:
@@ -101,7 +101,7 @@ class Client:
         )
         self._thread.start()
 
-    def quorum(self, status: dict[str, Any]) -> list[Any]:
+    def exchange_statuses(self, status: dict[str, Any]) -> list[Any]:
         """Publish this host's status and return that of all live hosts; nothing if there is no answer."""
         if (client := self._client) is not None:
             with suppress(RuntimeError, TimeoutError):

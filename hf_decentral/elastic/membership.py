@@ -29,9 +29,9 @@ import torch
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic import transfer
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import Group, GroupBroken, Job, Tag, mean_steps
-from hf_decentral.elastic.monitor import Monitor
-from hf_decentral.elastic.quorum import Commit, Roster, Status, ready_newcomers
+from hf_decentral.elastic.group import Group, GroupBroken, Job, MessageTag, yield_mean_exchanges
+from hf_decentral.elastic.monitor import QuorumMonitor
+from hf_decentral.elastic.quorum import Commit, GroupPlan, HostStatus, list_hosts_ready_to_join
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.tally import Tally
 from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind, PeerLost
@@ -78,8 +78,8 @@ class Membership:
         self.config, self._state = config, state
         self._tally, self._model_bytes = tally or Tally(), model_bytes
         name = f"{time.time_ns()}-{secrets.token_hex(4)}"
-        self.status = Status(name, config.slot, config.slots, run)
-        self._monitor = Monitor(config, self.status)
+        self.status = HostStatus(name, config.slot, config.slots, run)
+        self._monitor = QuorumMonitor(config, self.status)
         self.group = Group(0, 1, config.comm_timeout)
         self.slots: list[int] = []
         self.formed_at = 0
@@ -106,7 +106,7 @@ class Membership:
         try:
             self.regroup(between_steps=True)
         except BaseException:
-            self.withdraw()  # the caller may live on, and the others must not wait for it
+            self.leave_and_invalidate_state()  # the caller may live on, and the others must not wait for it
             self.status.group = self.status.request = ""
             raise
         return self.status.step, self.status.committed[1] == 0
@@ -118,13 +118,13 @@ class Membership:
         self._monitor.active_at = self._waiting_since = time.monotonic()
         self.status.compute_seconds = float(self._tally.totals().compute_seconds)
         self._tally.others = {h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds}
-        self._monitor.joins.review_trials(step, self.slots)
-        newcomers = ready_newcomers(self._monitor.hosts)
+        self._monitor.joins.review_new_members(step, self.slots)
+        newcomers = list_hosts_ready_to_join(self._monitor.hosts)
         if newcomers or self._has_member_left() or self.group.size < self.config.majority:
             self.regroup(between_steps=True)
 
     @contextmanager
-    def compiling(self) -> Iterator[None]:
+    def extend_stall_deadline(self) -> Iterator[None]:
         """Let the other hosts wait up to ``join_timeout`` for this one during a ``with`` block of long local
         work.
         """
@@ -132,9 +132,9 @@ class Membership:
         try:
             yield
         finally:
-            self.note_progress()
+            self.reset_stall_deadline()
 
-    def note_progress(self) -> None:
+    def reset_stall_deadline(self) -> None:
         """Keep the others from dropping this host for another ``comm_timeout``."""
         self._monitor.active_at = time.monotonic()
 
@@ -155,45 +155,47 @@ class Membership:
                 return job(_POLL_SECONDS)
             if not self.ending and time.monotonic() - self._waiting_since > _SILENT_SECONDS:
                 _exit_if_signalled()
-            if self.ending and len(self.slots_ahead()) >= self.config.majority:
+            if self.ending and len(self.find_hosts_at_later_step()) >= self.config.majority:
                 raise EndedEarly
             if self._has_member_left():
                 raise GroupBroken("another host has left the group")
             live = {host.name for host in self._monitor.hosts}
             for peer in self.group.peers:
                 if live and self._names[peer] not in live:
-                    self.group.probe(peer)
+                    self.group.check_connection(peer)
 
     def _has_member_left(self) -> bool:
         return any(h.name in self._names and h.group != self.status.group for h in self._monitor.hosts)
 
-    def slots_ahead(self) -> set[int]:
+    def find_hosts_at_later_step(self) -> set[int]:
         """Return the slots (host indices) of the group's hosts that are at a later step than this one."""
         members = (host for host in self._monitor.last_seen if host.name in self._names)
         return {host.slot for host in members if host.step > self.status.step}
 
-    def withdraw(self) -> None:
+    def leave_and_invalidate_state(self) -> None:
         """Leave the group and mark this host's training state as outdated, so that the next :meth:`join`
         receives another host's.
         """
         self.status.committed, self.status.prepared, self.slots = [], [], []
         self.group.close()
 
-    def await_end(self) -> None:
+    def wait_for_all_to_finish(self) -> None:
         """Wait until all live hosts have taken their last step."""
-        self.collective(lambda: self.wait([self.group.run(partial(self.group.barrier, Tag.END))]))
+        self.run_collective_with_retry(
+            lambda: self.wait([self.group.run(partial(self.group.barrier, MessageTag.END))])
+        )
 
-    def collective(self, attempt: Callable[[], T]) -> T:
+    def run_collective_with_retry(self, attempt: Callable[[], T]) -> T:
         """Run the collective ``attempt`` and return its result, retrying on a new group whenever a host
         fails.
 
         ``attempt`` must leave its inputs unchanged.
         """
         while True:
-            commit = self._next_commit(self.status.step, self.status.committed)
+            commit = self._make_next_commit_id(self.status.step, self.status.committed)
             try:
                 result = attempt()
-                self._commit(commit)
+                self._commit_collective(commit)
                 return result
             except GroupBroken as error:
                 cause = str(error)
@@ -201,16 +203,16 @@ class Membership:
             if commit in self._adopted:
                 return result
 
-    def _next_commit(self, step: int, last: Commit) -> Commit:
+    def _make_next_commit_id(self, step: int, last: Commit) -> Commit:
         return [step, last[1] + 1 if last else 0, self.status.group]
 
-    def _commit(self, commit: Commit) -> None:
+    def _commit_collective(self, commit: Commit) -> None:
         """Mark a collective as committed, after a barrier confirms that all hosts hold its result.
 
         A host for which the barrier fails can therefore still apply the result.
         """
         self.status.prepared = commit
-        self.wait([self.group.run(partial(self.group.barrier, Tag.BARRIER))])
+        self.wait([self.group.run(partial(self.group.barrier, MessageTag.BARRIER))])
         self.status.committed = commit
 
     def regroup(self, cause: str = "", between_steps: bool = False) -> None:
@@ -226,35 +228,35 @@ class Membership:
         while True:
             self.group.close()
             if cause:
-                self._leave_if_suspect(cause)
-            self._monitor.request(between_steps, self._waiting_since)
+                self._leave_if_failing_since_join(cause)
+            self._monitor.request_new_group(between_steps, self._waiting_since)
             asked = time.monotonic()
-            roster = self._await_roster(began)
+            plan = self._wait_for_group_plan(began)
             self.waited_seconds += time.monotonic() - asked if self.status.committed else 0.0
-            names = [host.name for host in roster.members]
+            names = [host.name for host in plan.members]
             # Attempts with joiners are counted against those, and so cannot end the run.
-            self._attempts = self._attempts + 1 if names == self._names and not roster.joiners else 0
+            self._attempts = self._attempts + 1 if names == self._names and not plan.joiners else 0
             self._names = names
             if self._attempts >= (_ENDING_ATTEMPTS if self.ending else _ATTEMPTS):
-                raise self._unreachable_error(roster, cause)
+                raise self._make_unreachable_error(plan, cause)
             try:
-                self._form_group(roster)
+                self._form_group(plan)
                 break
             except GroupBroken as error:
                 cause = str(error)
-            if roster.joiners:
-                self._note_failed_join(roster, cause)
+            if plan.joiners:
+                self._record_failed_join(plan, cause)
                 began = time.monotonic()
-        self._report_new_group(roster, cause, time.monotonic() - paused_at)
+        self._report_new_group(plan, cause, time.monotonic() - paused_at)
 
-    def _leave_if_suspect(self, cause: str) -> None:
+    def _leave_if_failing_since_join(self, cause: str) -> None:
         """Leave the run with a LaunchError if this host has just joined and exchanges have kept failing
         since.
 
         It leaves before the other hosts give up.
         """
-        if self._attempts + 1 >= _NEWCOMER_ATTEMPTS and self._monitor.joins.on_trial(self.config.slot):
-            self.withdraw()
+        if self._attempts + 1 >= _NEWCOMER_ATTEMPTS and self._monitor.joins.has_just_joined(self.config.slot):
+            self.leave_and_invalidate_state()
             self.status.group = ""
             raise LaunchError(
                 f"step {self.status.step} failed {self._attempts + 1} times since slot {self.config.slot} "
@@ -263,13 +265,13 @@ class Membership:
                 "check this host's firewall, MTU and speed, or raise --comm_timeout on all hosts",
             )
 
-    def _note_failed_join(self, roster: Roster, cause: str) -> None:
-        slots = [host.slot for host in roster.joiners]
-        logger.warning("Step %d: %s could not join (%s).", roster.step, _format_slots(slots), cause)
+    def _record_failed_join(self, plan: GroupPlan, cause: str) -> None:
+        slots = [host.slot for host in plan.joiners]
+        logger.warning("Step %d: %s could not join (%s).", plan.step, _format_slots(slots), cause)
         if self.config.slot not in slots:
-            self._monitor.joins.count_failure(slots)
+            self._monitor.joins.count_failed_join(slots)
 
-    def _await_roster(self, began: float) -> Roster:
+    def _wait_for_group_plan(self, began: float) -> GroupPlan:
         report_at = _REPORT_SECONDS
         while True:
             with suppress(Empty):
@@ -277,7 +279,7 @@ class Membership:
                 break
             _exit_if_signalled()
             if (waited := time.monotonic() - began) > self.patience:
-                raise self._no_majority_error()
+                raise self._make_no_majority_error()
             if waited > report_at:
                 logger.warning("Slot %d is waiting: %s.", self.config.slot, self._describe_live_hosts())
                 report_at *= 2
@@ -285,7 +287,7 @@ class Membership:
         if isinstance(answer, DecentralizedError):
             raise answer
         if answer is None:
-            self.withdraw()
+            self.leave_and_invalidate_state()
             raise LeftBehind(
                 f"the run has continued without slot {self.config.slot} since step {self.status.step}",
                 f"a host answers within comm_timeout ({self.config.comm_timeout:g} s)",
@@ -295,101 +297,99 @@ class Membership:
             )
         return answer
 
-    def _form_group(self, roster: Roster) -> None:
+    def _form_group(self, plan: GroupPlan) -> None:
         status, rank = self.status, self._names.index(self.status.name)
-        if roster.committed and status.prepared == roster.committed:
-            status.committed = roster.committed
-            self._adopted.append(roster.committed)
+        if plan.committed and status.prepared == plan.committed:
+            status.committed = plan.committed
+            self._adopted.append(plan.committed)
         self._sent_before = self.sent_bytes
         group = self.group = Group(rank, len(self._names), self.config.comm_timeout)
         address = split_address(status.store)[0]
-        self.wait([group.run(partial(group.connect, roster.donor.store, roster.name, address))])
-        self._find_link(roster)
-        if roster.joiners:
-            self._transfer_state(roster, roster.members[rank])
-        self._commit(self._next_commit(roster.step, roster.committed))
-        if roster.committed:
-            self._monitor.joins.begin_trial((host.slot for host in roster.joiners), roster.step)
-        self.formed_at = roster.step
+        self.wait([group.run(partial(group.connect, plan.donor.store, plan.name, address))])
+        self._measure_or_reuse_link_speed(plan)
+        if plan.joiners:
+            self._transfer_state(plan, plan.members[rank])
+        self._commit_collective(self._make_next_commit_id(plan.step, plan.committed))
+        if plan.committed:
+            self._monitor.joins.watch_new_members((host.slot for host in plan.joiners), plan.step)
+        self.formed_at = plan.step
 
-    def _find_link(self, roster: Roster) -> None:
+    def _measure_or_reuse_link_speed(self, plan: GroupPlan) -> None:
         """Measure the network's speed when a run begins; later groups reuse that result, to keep recoveries
         short.
         """
         group = self.group
 
         def average_(values: torch.Tensor) -> None:
-            self.wait([group.reduce(mean_steps(values, group.size, values.dtype), Tag.MEAN)])
+            self.wait([group.reduce(yield_mean_exchanges(values, group.size, values.dtype), MessageTag.MEAN)])
 
-        if not roster.committed and group.size > 1:
+        if not plan.committed and group.size > 1:
             counted = list(group.sent_bytes), self.waited_seconds
             self.status.link = list(
                 measure_link(average_, group.size, self._model_bytes, torch.device("cpu"))
             )
             group.sent_bytes, self.waited_seconds = counted
-        self.status.link = self.status.link or roster.donor.link
+        self.status.link = self.status.link or plan.donor.link
         self._tally.link = Link(*self.status.link) if len(self.status.link) == len(Link._fields) else None
 
-    def _transfer_state(self, roster: Roster, me: Status) -> None:
+    def _transfer_state(self, plan: GroupPlan, me: HostStatus) -> None:
         began = self._waiting_since = time.monotonic()
-        channel = transfer.GroupChannel(self.group, self._await_transfer, self.config.comm_timeout)
+        channel = transfer.GroupChannel(self.group, self._wait_for_transfer_job, self.config.comm_timeout)
         try:
-            if me is roster.donor:
-                self._send_state(roster)
-            elif me in roster.joiners:
-                self._receive_state(roster, channel)
+            if me is plan.donor:
+                self._send_state(plan)
+            elif me in plan.joiners:
+                self._receive_state(plan, channel)
             else:
-                channel.stand_by(roster.members.index(roster.donor))
+                channel.wait_for_transfer_end(plan.members.index(plan.donor))
         finally:
             self.waited_seconds += time.monotonic() - began
 
-    def _await_transfer(self, job: Job) -> None:
+    def _wait_for_transfer_job(self, job: Job) -> None:
         if time.monotonic() - self._waiting_since > _SILENT_SECONDS:
             _exit_if_signalled()  # each wait may be too short for _wait_for_job to look
         self._wait_for_job(job)
 
-    def _send_state(self, roster: Roster) -> None:
-        ranks = [roster.members.index(host) for host in roster.joiners]
-        bystanders = [rank for rank in self.group.peers if rank not in ranks]
+    def _send_state(self, plan: GroupPlan) -> None:
+        ranks = [plan.members.index(host) for host in plan.joiners]
+        idle_ranks = [rank for rank in self.group.peers if rank not in ranks]
         channel = transfer.GroupChannel(
-            self.group, self._await_transfer, self.config.comm_timeout, bystanders
+            self.group, self._wait_for_transfer_job, self.config.comm_timeout, idle_ranks
         )
-        slots = _format_slots(host.slot for host in roster.joiners)
-        logger.info(
-            "Sending the state of step %d to %s.", roster.donor.step, slots, extra={"event": "sending"}
-        )
+        slots = _format_slots(host.slot for host in plan.joiners)
+        logger.info("Sending the state of step %d to %s.", plan.donor.step, slots, extra={"event": "sending"})
         try:
-            transfer.send(channel, ranks, self._state)
+            transfer.send_state(channel, ranks, self._state)
         except (GroupBroken, EndedEarly):
             raise
         except Exception as error:  # such as a state_dict() that fails; training does not depend on it
-            if not roster.committed:
+            if not plan.committed:
                 raise
             raise GroupBroken(f"slot {self.config.slot} cannot send its state: {error!r}") from None
-        channel.tell_bystanders(done=True)
+        channel.notify_idle_hosts(done=True)
 
-    def _receive_state(self, roster: Roster, channel: transfer.GroupChannel) -> None:
-        status, donor = self.status, roster.donor
+    def _receive_state(self, plan: GroupPlan, channel: transfer.GroupChannel) -> None:
+        status, donor = self.status, plan.donor
         if status.step > donor.step:
             logger.warning("Slot %d goes back from step %d to the live run's.", status.slot, status.step)
         status.prepared = []  # of an earlier attempt, whose state is overwritten now
         try:
-            transfer.receive(channel, roster.members.index(donor), self._state)
+            transfer.receive_state(channel, plan.members.index(donor), self._state)
         finally:
             status.mixed = self._state.mixed
         status.step = donor.step
 
-    def _report_new_group(self, roster: Roster, cause: str, seconds: float) -> None:
-        before, self.slots = self.slots, [host.slot for host in roster.members]
+    def _report_new_group(self, plan: GroupPlan, cause: str, seconds: float) -> None:
+        before, self.slots = self.slots, [host.slot for host in plan.members]
         news = []
         if left := set(before) - set(self.slots):
             news.append(f"lost {_format_slots(left)}")
-        if roster.joiners:
-            joined = _format_slots(host.slot for host in roster.joiners)
-            news.append(f"{joined} joined with the state of slot {roster.donor.slot}")
-        if roster.committed and (faults := self._tally.faults) is not None:  # not when the run begins
+        if plan.joiners:
+            joined = _format_slots(host.slot for host in plan.joiners)
+            news.append(f"{joined} joined with the state of slot {plan.donor.slot}")
+        if plan.committed and (faults := self._tally.faults) is not None:  # not when the run begins
             faults.lost_hosts += len(left)
-            faults.joined_hosts += len(roster.joiners)
+            faults.joined_hosts += len(plan.joiners)
             faults.reconnections += not news
             faults.paused_seconds += seconds
         missing = set(range(self.config.slots)) - set(self.slots)
@@ -413,7 +413,7 @@ class Membership:
             return f"{seen}; training starts without the rest after {config.comm_timeout:g} s"
         return f"{seen}; training needs {config.majority} of {config.slots}"
 
-    def _no_majority_error(self) -> PeerLost:
+    def _make_no_majority_error(self) -> PeerLost:
         return PeerLost(
             f"slot {self.config.slot} found no group within {self.patience:g} s: "
             f"{self._describe_live_hosts()}",
@@ -423,13 +423,13 @@ class Membership:
             self.status.step,
         )
 
-    def _unreachable_error(self, roster: Roster, cause: str) -> PeerLost:
-        hosts = ", ".join(f"slot {host.slot} at {host.store}" for host in roster.members)
+    def _make_unreachable_error(self, plan: GroupPlan, cause: str) -> PeerLost:
+        hosts = ", ".join(f"slot {host.slot} at {host.store}" for host in plan.members)
         return PeerLost(
             f"step {self.status.step} failed {self._attempts} times among live hosts ({hosts}): {cause}",
             "hosts reach each other at these addresses, make the same calls, and meet the deadline",
             "check firewalls and GLOO_SOCKET_IFNAME, or raise --comm_timeout",
-            tuple(host.slot for host in roster.members if host.slot != self.config.slot),
+            tuple(host.slot for host in plan.members if host.slot != self.config.slot),
             self.status.step,
         )
 

@@ -11,10 +11,10 @@ from dataclasses import asdict
 from queue import SimpleQueue
 
 from hf_decentral.elastic import quorum
-from hf_decentral.elastic.admission import JoinRecord, Reachability
+from hf_decentral.elastic.admission import JoinFailureTracker, ReachabilityTester
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.lighthouse import Client
-from hf_decentral.elastic.quorum import Roster, Status
+from hf_decentral.elastic.lighthouse import LighthouseConnection
+from hf_decentral.elastic.quorum import GroupPlan, HostStatus
 from hf_decentral.errors import DecentralizedError
 
 logger = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ _SILENT_SECONDS = 10.0
 _REFUSALS = 3  # quorums in a row; a killed host may still appear in one, beside its successor
 
 
-class Monitor:
+class QuorumMonitor:
     """A background thread that publishes this host's status to the lighthouse server and reads the other
     hosts'.
 
@@ -31,27 +31,28 @@ class Monitor:
         status: published with every quorum.
         hosts: those of the run in the last quorum; empty while the lighthouse does not answer.
         last_seen: the last ``hosts`` that were not empty.
-        answers: to :meth:`request`: a new group, a refusal, or None if the run has left this host behind.
+        answers: the replies to :meth:`request_new_group`: a group plan, a refusal, or None if the run has
+            left this host behind.
         active_at: when the training thread last stepped or waited.
         joins: the failed joins that this host has seen.
     """
 
-    def __init__(self, config: ElasticConfig, status: Status) -> None:
+    def __init__(self, config: ElasticConfig, status: HostStatus) -> None:
         self.status, self._config = status, config
-        self.hosts: list[Status] = []
-        self.last_seen: list[Status] = []
-        self.answers: SimpleQueue[Roster | DecentralizedError | None] = SimpleQueue()
+        self.hosts: list[HostStatus] = []
+        self.last_seen: list[HostStatus] = []
+        self.answers: SimpleQueue[GroupPlan | DecentralizedError | None] = SimpleQueue()
         self.active_at = self._waiting_since = time.monotonic()
         self._refusals: Counter[str] = Counter()
         self._closed = False
         self._wake, self._lock = threading.Event(), threading.Lock()
-        self.joins = JoinRecord(config, status)
-        self._reachability = Reachability(config, status, self._wake.set)
-        self._client = Client(config.lighthouse, status.name)
-        self._thread = threading.Thread(target=self._run, name="hf_decentral quorum", daemon=True)
+        self.joins = JoinFailureTracker(config, status)
+        self._reachability = ReachabilityTester(config, status, self._wake.set)
+        self._client = LighthouseConnection(config.lighthouse, status.name)
+        self._thread = threading.Thread(target=self._poll_lighthouse, name="hf_decentral quorum", daemon=True)
         self._thread.start()
 
-    def request(self, between_steps: bool, waiting_since: float) -> None:
+    def request_new_group(self, between_steps: bool, waiting_since: float) -> None:
         """Publish that this host has left its group and wants a new one; the reply arrives in ``answers``."""
         with self._lock:
             self.answers = SimpleQueue()  # an answer to a request that was given up is void
@@ -69,7 +70,7 @@ class Monitor:
         self._client.close()
         self._reachability.close()
 
-    def _run(self) -> None:
+    def _poll_lighthouse(self) -> None:
         answered_at, warned = time.monotonic(), False
         while not self._closed:
             self._wake.clear()
@@ -77,14 +78,14 @@ class Monitor:
                 now = time.monotonic()
                 self.status.overdue = now - self._waiting_since > self._config.comm_timeout
                 self.status.stalled = now - self.active_at > self._config.comm_timeout
-                self.joins.publish()
-                self._reachability.publish()
+                self.joins.publish_results()
+                self._reachability.publish_results()
                 status = asdict(self.status)
-            everybody = quorum.parse(self._client.quorum(status))
-            self._reachability.update(everybody)
+            statuses = quorum.parse_statuses(self._client.exchange_statuses(status))
+            self._reachability.update_connection_tests(statuses)
             with self._lock:
-                self._update(everybody)
-            if everybody:
+                self._handle_host_statuses(statuses)
+            if statuses:
                 answered_at, warned = time.monotonic(), False
             elif not warned and self.status.group and now - answered_at > _SILENT_SECONDS:
                 warned = True
@@ -95,30 +96,30 @@ class Monitor:
                 )
             self._wake.wait(_URGENT_SECONDS if self.status.request else _CALM_SECONDS)
 
-    def _update(self, everybody: list[Status]) -> None:
-        hosts, refused = quorum.admit(everybody)
+    def _handle_host_statuses(self, statuses: list[HostStatus]) -> None:
+        hosts, refused = quorum.admit_hosts(statuses)
         self.hosts, self.last_seen = hosts, hosts or self.last_seen
         if not quorum.has_majority(hosts) and not any(host.committed for host in hosts):
             self._waiting_since = time.monotonic()  # latecomers get their time from a majority on
-            if len({host.slot for host in everybody}) < self._config.slots:
+            if len({host.slot for host in statuses}) < self._config.slots:
                 return  # too few to tell which of two different hosts is wrong
         self._refusals = Counter({name: self._refusals[name] + 1 for name in refused})
         for name, error in refused.items():
             if name != self.status.name and self._refusals[name] == _REFUSALS:
                 logger.warning("Refused a host. %s", " ".join(str(error).split("\n  ")[:2]))
-        me = next((host for host in everybody if host.name == self.status.name), None)
+        me = next((host for host in statuses if host.name == self.status.name), None)
         if me is None or not me.request or me.request != self.status.request:
             return
         if me.name in refused:
             if self._refusals[me.name] > _REFUSALS:
-                self._answer(refused[me.name])
-        elif me.committed and not quorum.is_current(me, hosts):
-            self._answer(None)
-        elif (roster := quorum.next_roster(hosts)) and me in roster.members:
-            if not (refusal := quorum.refuse_start(roster)):
-                self.status.group, self.hosts = roster.name, []  # later quorums show who uses the new group
-            self._answer(refusal or roster)
+                self._answer_group_request(refused[me.name])
+        elif me.committed and not quorum.has_latest_commit(me, hosts):
+            self._answer_group_request(None)
+        elif (plan := quorum.plan_next_group(hosts)) and me in plan.members:
+            if not (refusal := quorum.find_overwrite_error(plan)):
+                self.status.group, self.hosts = plan.name, []  # later quorums show who uses the new group
+            self._answer_group_request(refusal or plan)
 
-    def _answer(self, answer: Roster | DecentralizedError | None) -> None:
+    def _answer_group_request(self, answer: GroupPlan | DecentralizedError | None) -> None:
         self.status.request = ""
         self.answers.put(answer)

@@ -19,7 +19,7 @@ Commit = list[Any]
 
 
 @dataclass
-class Status:
+class HostStatus:
     """One host's progress and connectivity, which it publishes to the others through the lighthouse
     server.
     """
@@ -46,14 +46,14 @@ class Status:
 
 
 @dataclass(frozen=True)
-class Roster:
+class GroupPlan:
     """The plan for a new group: its hosts by rank, of which ``joiners`` first receive the training state of
     ``donor``.
     """
 
-    members: list[Status]
-    donor: Status
-    joiners: list[Status]
+    members: list[HostStatus]
+    donor: HostStatus
+    joiners: list[HostStatus]
     committed: Commit
 
     @property
@@ -71,14 +71,14 @@ class Roster:
         return max(host.step for host in self.members if host not in self.joiners)
 
 
-def parse(messages: Iterable[Any]) -> list[Status]:
+def parse_statuses(messages: Iterable[Any]) -> list[HostStatus]:
     """Parse the hosts' JSON status messages, skipping malformed ones, as from another program on the same
     server.
     """
-    hosts, types = [], [type(value) for value in vars(Status("", 0, 0)).values()]
+    hosts, types = [], [type(value) for value in vars(HostStatus("", 0, 0)).values()]
     for message in messages:
         with suppress(TypeError, ValueError):
-            host = Status(**json.loads(message))
+            host = HostStatus(**json.loads(message))
             commits = [list(map(type, commit)) for commit in (host.committed, host.prepared) if commit]
             if (
                 list(map(type, vars(host).values())) == types
@@ -89,7 +89,7 @@ def parse(messages: Iterable[Any]) -> list[Status]:
     return hosts
 
 
-def admit(hosts: Sequence[Status]) -> tuple[list[Status], dict[str, DecentralizedError]]:
+def admit_hosts(hosts: Sequence[HostStatus]) -> tuple[list[HostStatus], dict[str, DecentralizedError]]:
     """Decide which hosts may take part; return those, sorted by slot, and an error for each refused host by
     name.
     """
@@ -99,15 +99,15 @@ def admit(hosts: Sequence[Status]) -> tuple[list[Status], dict[str, Decentralize
         key=lambda h: (h.committed, len({o.slot for o in hosts if o.run == h.run})),
         reverse=True,
     )
-    admitted: dict[int, Status] = {}
+    admitted: dict[int, HostStatus] = {}
     refused: dict[str, DecentralizedError] = {}
     for host in ranked:
         if host.run != ranked[0].run:
-            refused[host.name] = _mismatch_error(host, ranked[0])
+            refused[host.name] = _make_mismatch_error(host, ranked[0])
         elif _would_lose_progress(host, ranked[0]):
-            refused[host.name] = _overwrite_error(host, f"the live run is at step {ranked[0].step}")
-        elif not host.committed and failed_joins(host, hosts) >= MAX_FAILED_JOINS:
-            refused[host.name] = _keeps_failing(host)
+            refused[host.name] = _make_overwrite_error(host, f"the live run is at step {ranked[0].step}")
+        elif not host.committed and get_failed_join_count(host, hosts) >= MAX_FAILED_JOINS:
+            refused[host.name] = _make_repeated_join_failure_error(host)
         elif admitted.setdefault(host.slot, host) is not host:
             refused[host.name] = LaunchError(
                 f"slot {host.slot} is taken by the host at {admitted[host.slot].store}",
@@ -115,20 +115,20 @@ def admit(hosts: Sequence[Status]) -> tuple[list[Status], dict[str, Decentralize
                 "give another --slot, or stop that host first",
             )
     remaining = [admitted[slot] for slot in sorted(admitted)]
-    while found := _find_unreachable(remaining):
+    while found := _find_unreachable_host(remaining):
         refused[found[0].name] = found[1]
         remaining.remove(found[0])
     return remaining, refused
 
 
-def failed_joins(host: Status, hosts: Sequence[Status]) -> int:
+def get_failed_join_count(host: HostStatus, hosts: Sequence[HostStatus]) -> int:
     """Return how often ``host`` has failed to join: the highest count that any host of its run has for its
     slot.
     """
     return max(other.failed_joins.get(str(host.slot), 0) for other in hosts if other.run == host.run)
 
 
-def _keeps_failing(host: Status) -> LaunchError:
+def _make_repeated_join_failure_error(host: HostStatus) -> LaunchError:
     return LaunchError(
         f"slot {host.slot} at {host.store} has failed to join {MAX_FAILED_JOINS} times in a row",
         "a joining host loads the state and takes its first steps, and is never silent for comm_timeout",
@@ -137,14 +137,14 @@ def _keeps_failing(host: Status) -> LaunchError:
     )
 
 
-def on_loopback(host: Status) -> bool:
+def has_loopback_address(host: HostStatus) -> bool:
     """Return whether a host advertises an address that only its own machine can reach."""
     with suppress(ValueError):
         return is_loopback(split_address(host.store)[0])
     return False
 
 
-def _find_unreachable(hosts: Sequence[Status]) -> tuple[Status, LaunchError] | None:
+def _find_unreachable_host(hosts: Sequence[HostStatus]) -> tuple[HostStatus, LaunchError] | None:
     """Return the joining host with the most failed connection tests and the error to refuse it with,
     or None.
     """
@@ -158,16 +158,16 @@ def _find_unreachable(hosts: Sequence[Status]) -> tuple[Status, LaunchError] | N
     sources, targets = (Counter(pair[end].name for pair in failed) for end in (0, 1))
     host = max(
         (host for pair in failed for host in pair if not host.committed),
-        key=lambda h: (sources[h.name] + targets[h.name], targets[h.name], on_loopback(h), h.name),
+        key=lambda h: (sources[h.name] + targets[h.name], targets[h.name], has_loopback_address(h), h.name),
     )
     own = [pair for pair in failed if host in pair]
-    return host, _unreachable_error(host, *max(own, key=lambda pair: pair[1] is host))
+    return host, _make_unreachable_error(host, *max(own, key=lambda pair: pair[1] is host))
 
 
-def _unreachable_error(host: Status, source: Status, target: Status) -> LaunchError:
+def _make_unreachable_error(host: HostStatus, source: HostStatus, target: HostStatus) -> LaunchError:
     advice = (
         f"on slot {target.slot}, give --lighthouse as the others do, and no GLOO_SOCKET_IFNAME of loopback"
-        if on_loopback(target)
+        if has_loopback_address(target)
         else "open the firewall between the hosts; in a container use the host network, or a VPN interface "
         "named in GLOO_SOCKET_IFNAME"
     )
@@ -179,7 +179,7 @@ def _unreachable_error(host: Status, source: Status, target: Status) -> LaunchEr
     )
 
 
-def is_connected(host: Status, others: Iterable[Status]) -> bool:
+def is_connected(host: HostStatus, others: Iterable[HostStatus]) -> bool:
     """Return whether connections between a host and each other one have succeeded in both directions."""
     return all(
         other is host or other.reached.get(host.store) == host.reached.get(other.store) == ""
@@ -187,13 +187,13 @@ def is_connected(host: Status, others: Iterable[Status]) -> bool:
     )
 
 
-def ready_newcomers(hosts: Sequence[Status]) -> list[Status]:
+def list_hosts_ready_to_join(hosts: Sequence[HostStatus]) -> list[HostStatus]:
     """Return the hosts that wait to join and have passed the connection tests with all current members."""
     members = [host for host in hosts if host.committed]
     return [host for host in hosts if host.request and not host.committed and is_connected(host, members)]
 
 
-def _mismatch_error(host: Status, reference: Status) -> MismatchError:
+def _make_mismatch_error(host: HostStatus, reference: HostStatus) -> MismatchError:
     subject = next(key for key in reference.run | host.run if host.run.get(key) != reference.run.get(key))
     return MismatchError(
         f"slot {host.slot} differs from the run in {subject}: {host.run.get(subject)}",
@@ -202,7 +202,7 @@ def _mismatch_error(host: Status, reference: Status) -> MismatchError:
     )
 
 
-def _would_lose_progress(host: Status, live: Status) -> bool:
+def _would_lose_progress(host: HostStatus, live: HostStatus) -> bool:
     """Return whether a joining host has an unloaded checkpoint ahead of the live run, which would overwrite
     it.
     """
@@ -210,17 +210,17 @@ def _would_lose_progress(host: Status, live: Status) -> bool:
     return bool(live.committed) and not host.committed and host.saved > max(host.step, reach)
 
 
-def refuse_start(roster: Roster) -> CheckpointError | None:
+def find_overwrite_error(plan: GroupPlan) -> CheckpointError | None:
     """Return a CheckpointError if a new run would overwrite later results on any member's disk, or
     else None.
     """
-    ahead = max(roster.members, key=lambda host: host.saved)
-    if roster.committed or ahead.saved <= roster.step:
+    ahead = max(plan.members, key=lambda host: host.saved)
+    if plan.committed or ahead.saved <= plan.step:
         return None
-    return _overwrite_error(ahead, f"the run would start at step {roster.step}")
+    return _make_overwrite_error(ahead, f"the run would start at step {plan.step}")
 
 
-def _overwrite_error(host: Status, position: str) -> CheckpointError:
+def _make_overwrite_error(host: HostStatus, position: str) -> CheckpointError:
     return CheckpointError(
         f"{position}, but slot {host.slot} has a later checkpoint or a model in its output_dir",
         "a restart does not replace them",
@@ -228,18 +228,18 @@ def _overwrite_error(host: Status, position: str) -> CheckpointError:
     )
 
 
-def is_current(host: Status, hosts: Sequence[Status]) -> bool:
+def has_latest_commit(host: HostStatus, hosts: Sequence[HostStatus]) -> bool:
     """Return whether a host has the result of the run's latest collective."""
     latest = max(other.committed for other in hosts)
     return bool(latest) and latest in (host.committed, host.prepared)
 
 
-def has_majority(hosts: Sequence[Status]) -> bool:
+def has_majority(hosts: Sequence[HostStatus]) -> bool:
     """Return whether admitted hosts fill more than half of the slots."""
     return bool(hosts) and 2 * len(hosts) > hosts[0].slots
 
 
-def next_roster(hosts: Sequence[Status]) -> Roster | None:
+def plan_next_group(hosts: Sequence[HostStatus]) -> GroupPlan | None:
     """Return the members and the state donor of the next group of hosts, or None if the hosts must keep
     waiting.
     """
@@ -247,7 +247,7 @@ def next_roster(hosts: Sequence[Status]) -> Roster | None:
     if not has_majority(waiting):
         return None
     latest = max(host.committed for host in hosts)
-    current = [host for host in waiting if is_current(host, hosts)] if latest else waiting
+    current = [host for host in waiting if has_latest_commit(host, hosts)] if latest else waiting
     overdue = any(host.overdue for host in current)
     awaited = [h for h in hosts if not latest or h.committed or h.prepared or h.group]
     if not current or not all(host.request or (host.stalled and overdue) for host in awaited):
@@ -263,18 +263,20 @@ def next_roster(hosts: Sequence[Status]) -> Roster | None:
     joiners = _choose_joiners(waiting, current) if donor.between_steps else []
     members = [host for host in waiting if host in current + joiners]
     return (
-        None if donor.between_steps and not has_majority(members) else Roster(members, donor, joiners, latest)
+        None
+        if donor.between_steps and not has_majority(members)
+        else GroupPlan(members, donor, joiners, latest)
     )
 
 
-def _choose_joiners(waiting: Sequence[Status], current: list[Status]) -> list[Status]:
+def _choose_joiners(waiting: Sequence[HostStatus], current: list[HostStatus]) -> list[HostStatus]:
     """Return the waiting hosts that join the next group; after failed joins as few as possible, to isolate
     the faulty one.
     """
-    joiners: list[Status] = []
+    joiners: list[HostStatus] = []
     newcomers = [host for host in waiting if host not in current and not host.committed]
-    for host in sorted(newcomers, key=lambda host: failed_joins(host, waiting)):
-        if failed_joins(host, waiting) and joiners and has_majority(current + joiners):
+    for host in sorted(newcomers, key=lambda host: get_failed_join_count(host, waiting)):
+        if get_failed_join_count(host, waiting) and joiners and has_majority(current + joiners):
             break
         if is_connected(host, current + joiners):
             joiners.append(host)

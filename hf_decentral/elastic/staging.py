@@ -11,7 +11,7 @@ from torch import Tensor
 from hf_decentral.transport.background import get_side_stream
 
 
-class Staging:
+class CudaStaging:
     """Copies tensors between GPU and pinned CPU memory on a side CUDA stream, for a background thread. A
     no-op on CPUs.
 
@@ -40,9 +40,9 @@ class Staging:
             try:
                 yield
             finally:
-                self._wait()
+                self._synchronize_side_stream()
 
-    def _wait(self) -> None:
+    def _synchronize_side_stream(self) -> None:
         if self._stream is not None:
             self._stream.record_event().synchronize()
 
@@ -57,7 +57,7 @@ class Staging:
         if self._stream is None:
             return tensor.cpu().contiguous()
         staged = self.empty(*tensor.shape, dtype=tensor.dtype).copy_(tensor, non_blocking=True)
-        self._wait()
+        self._synchronize_side_stream()
         return staged
 
     def to_device(self, tensor: Tensor) -> Tensor:

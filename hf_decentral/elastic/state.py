@@ -16,7 +16,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.elastic.chunks import hash_tensors
-from hf_decentral.elastic.configs import describe_configs, digest
+from hf_decentral.elastic.configs import describe_model_configs, digest
 from hf_decentral.engine.parameters import get_params
 from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
 from hf_decentral.transport import messages
@@ -27,7 +27,7 @@ Fill = Callable[[Sequence[Tensor], int], None]
 
 
 @dataclass(frozen=True)
-class _Placeholder:
+class _TensorPlaceholder:
     """The shape, dtype and location of a tensor, which replace it in the serialized structure of a state
     dict.
     """
@@ -61,7 +61,7 @@ class TrainingState:
         self._guards: list[RemovableHandle] = []
         for name, held in objects.items():  # fails now rather than when a host returns
             try:
-                messages.encode(_take_tensors(held.state_dict(), []))
+                messages.encode(_replace_tensors_with_placeholders(held.state_dict(), []))
             except TypeError as error:
                 raise ParameterError(
                     f"the state of {name} cannot be sent to a joining host ({error})",
@@ -76,7 +76,7 @@ class TrainingState:
         weights = dict(self._model.named_parameters()) | buffers | self._unsaved
         return {name: tensor for name, tensor in weights.items() if not is_worker_local(tensor)}
 
-    def describe(self) -> dict[str, str]:
+    def describe_for_comparison(self) -> dict[str, str]:
         """Return the model's layout and config and the optimizer and object types as ``{label: text}``, to
         compare between hosts.
         """
@@ -85,17 +85,17 @@ class TrainingState:
         numbers = sum(t.numel() for t in weights.values())
         kinds = {name: type(held).__name__ for name, held in self._objects.items()}
         model = f"{numbers} numbers in {len(weights)} tensors (layout {digest(repr(layout))})"
-        return {"the model": model, **describe_configs(self._model), **kinds}
+        return {"the model": model, **describe_model_configs(self._model), **kinds}
 
     def hash_weights(self) -> Iterator[int]:
         """Yield a 56-bit hash of each weight."""
         return hash_tensors(list(self.weights().values()))
 
-    def digests(self) -> Tensor:
+    def compute_weight_hashes(self) -> Tensor:
         """Return the hashes of all weights."""
         return torch.tensor(list(self.hash_weights()))
 
-    def outline(self, needed: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
+    def split_structure_and_tensors(self, needed: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
         """Prepare the state for sending: return its serialized structure without tensor data, and the
         tensors.
 
@@ -103,11 +103,11 @@ class TrainingState:
         ``needed``.
         """
         if self.mixed:
-            _refuse_mixed()
+            _raise_partial_state_error()
         states = [held.state_dict() for held in self._objects.values()]
         parts = [*states, dict(compress(self.weights().items(), needed))]
         sections: list[list[Tensor]] = [[] for _ in parts]
-        *states, weights = map(_take_tensors, parts, sections)
+        *states, weights = map(_replace_tensors_with_placeholders, parts, sections)
         return messages.encode([weights, dict(zip(self._objects, states, strict=True))]), sections
 
     @torch.no_grad()
@@ -118,42 +118,42 @@ class TrainingState:
         ``fill`` receives the tensor data in place, one object at a time.
         """
         own = self.weights()
-        with _as_mismatch():
+        with _reraise_as_mismatch_error():
             weights, states = messages.decode(outline, "another host")
-            total = self._check_outline(weights, states, own)
+            total = self._check_received_shapes(weights, states, own)
         self.mixed, self.received = True, False
-        for held in filter(_loads_like_torch, self._objects.values()):
+        for held in filter(_uses_stock_load_state_dict, self._objects.values()):
             held.state.clear()
         for name, held in self._objects.items():
             tensors: list[Tensor] = []
-            with _as_mismatch():
+            with _reraise_as_mismatch_error():
                 state = _allocate_tensors(states[name], tensors, held)
             fill(tensors, total)
-            with _as_mismatch():
+            with _reraise_as_mismatch_error():
                 if isinstance(held, Optimizer):
-                    _load_optimizer(held, state)
+                    _load_optimizer_state(held, state)
                 else:
                     held.load_state_dict(state)
         fill([own[name] for name in weights], total)
         self.mixed, self.received = False, True
 
-    def _check_outline(self, weights: Any, states: Any, own: Mapping[str, Tensor]) -> int:
+    def _check_received_shapes(self, weights: Any, states: Any, own: Mapping[str, Tensor]) -> int:
         """Check that received weight and optimizer shapes match this host's; return the total bytes of their
         tensors.
         """
         for name, weight in weights.items():
             if (weight.shape, weight.dtype) != (own[name].shape, own[name].dtype):
-                raise unusable(f"{name!r} is {list(weight.shape)} of {weight.dtype}")
+                raise make_state_mismatch_error(f"{name!r} is {list(weight.shape)} of {weight.dtype}")
         if list(states) != list(self._objects):
-            raise unusable(f"it consists of {list(states)}")
+            raise make_state_mismatch_error(f"it consists of {list(states)}")
         for name, held in self._objects.items():
             if isinstance(held, Optimizer):
-                _check_moments(held, states[name])
-        found: list[_Placeholder] = []
-        _map_nested([weights, states], _Placeholder, found.append)
+                _check_moment_shapes(held, states[name])
+        found: list[_TensorPlaceholder] = []
+        _map_nested([weights, states], _TensorPlaceholder, found.append)
         total = sum(placeholder.shape.numel() * placeholder.dtype.itemsize for placeholder in found)
         if total > self.max_bytes or any(length < 0 for each in found for length in each.shape):
-            raise unusable(f"it has {total} bytes, and this model allows {self.max_bytes}")
+            raise make_state_mismatch_error(f"it has {total} bytes, and this model allows {self.max_bytes}")
         return total
 
     @contextmanager
@@ -171,11 +171,13 @@ class TrainingState:
             if self.mixed:
                 optimizers = (held for held in self._objects.values() if isinstance(held, Optimizer))
                 guarded: list[Any] = [*self._model.modules(), *optimizers]
-                self._guards = [held.register_state_dict_pre_hook(_refuse_mixed) for held in guarded]
+                self._guards = [
+                    held.register_state_dict_pre_hook(_raise_partial_state_error) for held in guarded
+                ]
             raise
 
 
-def _refuse_mixed(*_: object) -> None:
+def _raise_partial_state_error(*_: object) -> None:
     raise CheckpointError(
         "this host's model and optimizer are partly its own and partly another host's, after a failed join",
         "only a complete training state is saved or trained",
@@ -199,16 +201,16 @@ def _map_nested(value: Any, kind: type, change: Callable[[Any], Any]) -> Any:
     return value
 
 
-def _take_tensors(state: Any, tensors: list[Tensor]) -> Any:
+def _replace_tensors_with_placeholders(state: Any, tensors: list[Tensor]) -> Any:
     """Return a copy of a state dict with each tensor replaced by a placeholder; append the tensors to
     ``tensors``.
     """
 
-    def take(tensor: Tensor) -> _Placeholder:
+    def take(tensor: Tensor) -> _TensorPlaceholder:
         if tensor.layout != torch.strided:
             raise TypeError(f"a tensor of layout {tensor.layout} cannot be sent")
         tensors.append(tensor)
-        return _Placeholder(tensor.shape, tensor.dtype, tensor.is_cpu)
+        return _TensorPlaceholder(tensor.shape, tensor.dtype, tensor.is_cpu)
 
     return _map_nested(state, Tensor, take)
 
@@ -219,7 +221,7 @@ def _allocate_tensors(state: Any, tensors: list[Tensor], held: Any) -> Any:
     """
 
     def allocate(part: Any, param: Tensor | None) -> Any:
-        def make(sent: _Placeholder) -> Tensor:
+        def make(sent: _TensorPlaceholder) -> Tensor:
             device = "cpu" if param is None or sent.on_cpu else param.device
             if param is not None and param.shape == sent.shape:  # fused optimizers need its strides
                 tensors.append(torch.empty_like(param.detach(), dtype=sent.dtype, device=device))
@@ -227,7 +229,7 @@ def _allocate_tensors(state: Any, tensors: list[Tensor], held: Any) -> Any:
                 tensors.append(torch.empty(sent.shape, dtype=sent.dtype, device=device))
             return tensors[-1]
 
-        return _map_nested(part, _Placeholder, make)
+        return _map_nested(part, _TensorPlaceholder, make)
 
     if not isinstance(held, Optimizer):
         return allocate(state, None)
@@ -240,7 +242,7 @@ def _allocate_tensors(state: Any, tensors: list[Tensor], held: Any) -> Any:
     }
 
 
-def _check_moments(optimizer: Optimizer, state: dict[str, Any]) -> None:
+def _check_moment_shapes(optimizer: Optimizer, state: dict[str, Any]) -> None:
     """Check that the received Adam and momentum buffers have their parameters' shapes, which torch does not
     check.
 
@@ -250,23 +252,23 @@ def _check_moments(optimizer: Optimizer, state: dict[str, Any]) -> None:
     for index, moments in state["state"].items():
         for name in ("exp_avg", "exp_avg_sq", "momentum_buffer"):
             if moments.get(name) is not None and moments[name].shape != params[index].shape:
-                raise unusable(f"{name} of parameter {index} is {list(moments[name].shape)}")
+                raise make_state_mismatch_error(f"{name} of parameter {index} is {list(moments[name].shape)}")
 
 
-def _loads_like_torch(held: Any) -> bool:
+def _uses_stock_load_state_dict(held: Any) -> bool:
     """Return whether an object is an optimizer with torch's own ``load_state_dict``, which ignores its old
     state.
     """
     return isinstance(held, Optimizer) and type(held).load_state_dict is Optimizer.load_state_dict
 
 
-def _load_optimizer(optimizer: Optimizer, state: dict[str, Any]) -> None:
+def _load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
     """Load an optimizer's state dict and keep its dtypes, such as float32 moments of bf16 parameters, which
     torch would cast.
     """
     params, given = get_params(optimizer), {index: dict(moments) for index, moments in state["state"].items()}
     tensors = [(k, name, t) for k in given for name, t in given[k].items() if isinstance(t, Tensor)]
-    if _loads_like_torch(optimizer):
+    if _uses_stock_load_state_dict(optimizer):
         for index, name, sent in tensors:
             if name != "step" and sent.dtype != params[index].dtype:  # the cast would copy all at once
                 given[index][name] = params[index].new_zeros(()).expand(sent.shape)
@@ -278,16 +280,16 @@ def _load_optimizer(optimizer: Optimizer, state: dict[str, Any]) -> None:
 
 
 @contextmanager
-def _as_mismatch() -> Iterator[None]:
+def _reraise_as_mismatch_error() -> Iterator[None]:
     try:
         yield
     except DecentralizedError:
         raise
     except (LookupError, ValueError, TypeError, AttributeError) as error:
-        raise unusable(repr(error)) from error
+        raise make_state_mismatch_error(repr(error)) from error
 
 
-def unusable(problem: str) -> MismatchError:
+def make_state_mismatch_error(problem: str) -> MismatchError:
     """Return the MismatchError for a training state from another host that does not fit this host's model."""
     return MismatchError(
         f"the training state from another host does not fit: {problem}",

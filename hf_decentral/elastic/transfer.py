@@ -18,9 +18,9 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from hf_decentral.elastic.chunks import Chunk, cut_chunks, new_buffers
-from hf_decentral.elastic.group import Group, Job, Messages, Tag
-from hf_decentral.elastic.state import TrainingState, unusable
+from hf_decentral.elastic.chunks import Chunk, allocate_transfer_buffers, split_into_chunks
+from hf_decentral.elastic.group import Group, Job, Messages, MessageTag
+from hf_decentral.elastic.state import TrainingState, make_state_mismatch_error
 
 logger = logging.getLogger(__name__)
 _WINDOW = 16  # messages in flight; 16 MB fill 1 Gbit/s at a round trip of 130 ms
@@ -46,13 +46,13 @@ class GroupChannel:
     Args:
         wait: waits for a job of the group.
         timeout: the group's deadline.
-        bystanders: on the donor, the ranks that neither send nor receive the state.
+        idle_ranks: on the donor, the ranks that neither send nor receive the state.
     """
 
     def __init__(
-        self, group: Group, wait: Callable[[Job], object], timeout: float, bystanders: Sequence[int] = ()
+        self, group: Group, wait: Callable[[Job], object], timeout: float, idle_ranks: Sequence[int] = ()
     ) -> None:
-        self._group, self._wait, self._timeout, self._bystanders = group, wait, timeout, bystanders
+        self._group, self._wait, self._timeout, self._idle_ranks = group, wait, timeout, idle_ranks
         self._told_at = time.monotonic()
 
     def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
@@ -60,7 +60,7 @@ class GroupChannel:
         handles.
         """
         self._report_progress()
-        return self._group.post(Tag.STATE, inbox, outbox)
+        return self._group.post(MessageTag.STATE, inbox, outbox)
 
     def finish(self, works: list[Any], timeout: float | None = None) -> None:
         """Block until the given sends and receives have completed."""
@@ -68,30 +68,30 @@ class GroupChannel:
         self._wait(self._group.run(partial(self._group.finish, works, timeout)))
 
     def _report_progress(self) -> None:
-        if self._bystanders and time.monotonic() - self._told_at > self._timeout / 4:
-            self.tell_bystanders(done=False)
+        if self._idle_ranks and time.monotonic() - self._told_at > self._timeout / 4:
+            self.notify_idle_hosts(done=False)
 
-    def tell_bystanders(self, done: bool) -> None:
+    def notify_idle_hosts(self, done: bool) -> None:
         """Tell the hosts that only wait during a state transfer that it is ``done``, or else that it still
         advances.
         """
         self._told_at = time.monotonic()
-        self.finish(self.post(outbox=[(rank, _number(done)) for rank in self._bystanders]))
+        self.finish(self.post(outbox=[(rank, _make_int_tensor(done)) for rank in self._idle_ranks]))
 
-    def stand_by(self, donor: int) -> None:
+    def wait_for_transfer_end(self, donor: int) -> None:
         """Wait while rank ``donor`` sends the training state to other hosts; fail if it stops reporting
         progress.
         """
-        done = _number(False)
+        done = _make_int_tensor(False)
         while not done:
             self.finish(self.post([(donor, done)]), 2 * self._timeout)
 
 
-def _number(value: int) -> Tensor:
+def _make_int_tensor(value: int) -> Tensor:
     return torch.tensor([int(value)], device="cpu")
 
 
-class _Window:
+class _InFlightLimiter:
     """Keeps a limited number of messages in flight."""
 
     def __init__(self, channel: Channel) -> None:
@@ -112,47 +112,51 @@ class _Window:
 
 
 @torch.no_grad()
-def send(channel: Channel, ranks: Sequence[int], state: TrainingState) -> None:
+def send_state(channel: Channel, ranks: Sequence[int], state: TrainingState) -> None:
     """Send the training state to ``ranks``, skipping weights that they all have already, such as a frozen
     base model.
     """
-    window, hashes = _Window(channel), []
+    window, hashes = _InFlightLimiter(channel), []
     for own in state.hash_weights():
-        theirs = [_number(0) for _ in ranks]
+        theirs = [_make_int_tensor(0) for _ in ranks]
         hashes.append((own, theirs))
         window.post(zip(ranks, theirs, strict=True))
     window.drain()
-    outline, sections = state.outline([any(int(other) != own for other in theirs) for own, theirs in hashes])
-    window.post(outbox=[(rank, _number(len(outline))) for rank in ranks])
+    outline, sections = state.split_structure_and_tensors(
+        [any(int(other) != own for other in theirs) for own, theirs in hashes]
+    )
+    window.post(outbox=[(rank, _make_int_tensor(len(outline))) for rank in ranks])
     window.drain()
-    buffers = new_buffers(_WINDOW, state.weights().values())
+    buffers = allocate_transfer_buffers(_WINDOW, state.weights().values())
     for tensors in ([torch.frombuffer(bytearray(outline), dtype=torch.uint8)], *sections):
-        for data, chunk in cut_chunks(tensors, buffers):
+        for data, chunk in split_into_chunks(tensors, buffers):
             for part, place in chunk:
                 place.copy_(part)
-            window.post([(rank, _number(0)) for rank in ranks], [(rank, data) for rank in ranks])
+            window.post([(rank, _make_int_tensor(0)) for rank in ranks], [(rank, data) for rank in ranks])
         window.drain()
 
 
 @torch.no_grad()
-def receive(channel: Channel, donor: int, state: TrainingState) -> None:
+def receive_state(channel: Channel, donor: int, state: TrainingState) -> None:
     """Replace the training state by that of rank ``donor``. If that fails half way, ``state.mixed`` stays
     set.
     """
-    window, header = _Window(channel), _number(0)
+    window, header = _InFlightLimiter(channel), _make_int_tensor(0)
     for own in state.hash_weights():
-        window.post(outbox=[(donor, _number(own))])
+        window.post(outbox=[(donor, _make_int_tensor(own))])
     window.post([(donor, header)])
     window.drain()
     if not 0 < (size := int(header)) <= state.max_bytes:
-        raise unusable(f"its outline has {size} bytes, and this model allows {state.max_bytes}")
-    receiver = _Receiver(channel, donor, new_buffers(_WINDOW, state.weights().values()))
+        raise make_state_mismatch_error(
+            f"its outline has {size} bytes, and this model allows {state.max_bytes}"
+        )
+    receiver = _ChunkReceiver(channel, donor, allocate_transfer_buffers(_WINDOW, state.weights().values()))
     outline = torch.empty(size, dtype=torch.uint8, device="cpu")
     receiver.fill([outline], size)
     state.load(outline.numpy().tobytes(), receiver.fill)
 
 
-class _Receiver:
+class _ChunkReceiver:
     """Writes arriving chunks into tensors, and logs the progress."""
 
     def __init__(self, channel: Channel, donor: int, buffers: Tensor) -> None:
@@ -163,12 +167,12 @@ class _Receiver:
         """Receive the next chunks of the training state into ``tensors``; ``total`` is its size in bytes, for
         the progress log.
         """
-        acknowledgements = _Window(self._channel)
-        for chunk in self._arrivals(cut_chunks(tensors, self._buffers)):
+        acknowledgements = _InFlightLimiter(self._channel)
+        for chunk in self._receive_chunks(split_into_chunks(tensors, self._buffers)):
             for part, place in chunk:
                 part.copy_(place)
                 self._bytes += part.nbytes
-            acknowledgements.post(outbox=[(self._donor, _number(0))])
+            acknowledgements.post(outbox=[(self._donor, _make_int_tensor(0))])
             if time.monotonic() - self._reported_at > _REPORT_SECONDS:
                 logger.warning(
                     "Receiving the training state: %.0f of %.0f MB.", self._bytes / 1e6, total / 1e6
@@ -176,7 +180,7 @@ class _Receiver:
                 self._reported_at = time.monotonic()
         acknowledgements.drain()
 
-    def _arrivals(self, chunks: Iterable[tuple[Tensor, Chunk]]) -> Iterator[Chunk]:
+    def _receive_chunks(self, chunks: Iterable[tuple[Tensor, Chunk]]) -> Iterator[Chunk]:
         posted: deque[tuple[list[Any], Chunk]] = deque()
 
         def take() -> Chunk:

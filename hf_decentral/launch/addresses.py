@@ -120,7 +120,8 @@ def open_listener(address: str, port: int) -> socket.socket:
     except OSError as error:
         taken = error.errno == errno.EADDRINUSE
         raise LaunchError(
-            f"port {port} cannot be opened{f' at {address}' if address else ''} ({describe_error(error)})",
+            f"port {port} cannot be opened{f' at {address}' if address else ''} "
+            f"({describe_socket_error(error)})",
             "expected a free port at an address of this machine",
             "end the launch that uses it, or give another --port" if taken else "check --address and --port",
         ) from error
@@ -134,7 +135,7 @@ def reserve_port() -> socket.socket:
     return holder
 
 
-def describe_error(error: OSError) -> str:
+def describe_socket_error(error: OSError) -> str:
     """Return why a connection failed, in a few words."""
     if isinstance(error, socket.gaierror):
         return "unknown host name"
@@ -145,18 +146,18 @@ def describe_error(error: OSError) -> str:
     return os.strerror(error.errno).lower() if error.errno else str(error)
 
 
-def _try_endpoint(endpoint: Endpoint) -> tuple[str, str]:
+def _try_connect(endpoint: Endpoint) -> tuple[str, str]:
     try:
         with socket.create_connection(endpoint, CONNECT_SECONDS) as connection:
             return connection.getpeername()[0], ""
     except OSError as error:
-        return "", describe_error(error)
+        return "", describe_socket_error(error)
 
 
-def find_endpoint(endpoints: Sequence[Endpoint]) -> tuple[Endpoint | None, list[str]]:
+def find_reachable_endpoint(endpoints: Sequence[Endpoint]) -> tuple[Endpoint | None, list[str]]:
     """Return the first endpoint that accepts a connection, or None and the reason for each failure."""
     pool = ThreadPoolExecutor(len(endpoints))
-    attempts = pool.map(_try_endpoint, endpoints)
+    attempts = pool.map(_try_connect, endpoints)
     pool.shutdown(wait=False)
     problems = []
     for (_, port), (address, problem) in zip(endpoints, attempts, strict=True):

@@ -9,7 +9,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 
-from hf_decentral.launch.addresses import REFUSED, choose_training_address, find_endpoint
+from hf_decentral.launch.addresses import REFUSED, choose_training_address, find_reachable_endpoint
 from hf_decentral.launch.messages import Check, Full, Join, Lost, Machine, Message, Offer
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, Session
@@ -20,7 +20,7 @@ _SUSPECT_SECONDS = 2.0
 _REMIND_SECONDS = 60.0
 
 
-class Admission:
+class MachineAdmitter:
     """The first machine's callback that admits joining machines and drops silent ones after each poll."""
 
     def __init__(self, session: Session, offer: Offer, first: Machine, port: int) -> None:
@@ -35,22 +35,22 @@ class Admission:
     def __call__(self) -> None:
         """Drop the silent machines, and answer the pending join requests."""
         state = self._session.state
-        others = [machine.id for machine in state.list_present() if machine.id != self._first.id]
+        others = [machine.id for machine in state.list_present_machines() if machine.id != self._first.id]
         self._session.log.watched = (*state.joins, *others)
         for machine in state.joins:
             self._drop_if_silent(machine, SILENT_BEFORE_TRAINING)
         for machine in others:
-            self._drop_if_silent(machine, self._get_silence_limit(machine))
-            self._drop_if_dead(state.machines[machine])
+            self._drop_if_silent(machine, self._get_heartbeat_timeout(machine))
+            self._drop_if_launcher_died(state.machines[machine])
         if len(state.checks) < self._checks:
             return
         joins = [join for join in state.joins.values() if join.sender not in self._decided]
         if not state.checks:
-            self._admit_initial(joins[: self._offer.machines - 1])
+            self._admit_initial_machines(joins[: self._offer.machines - 1])
         elif joins:
-            self._readmit(joins[0])
+            self._admit_during_training(joins[0])
 
-    def _get_silence_limit(self, machine: str) -> float:
+    def _get_heartbeat_timeout(self, machine: str) -> float:
         state = self._session.state
         if not any(machine in links for links in state.links.values()):
             return SILENT_BEFORE_TRAINING
@@ -58,44 +58,44 @@ class Admission:
             return _SUSPECT_SECONDS  # a silent machine probably caused these failures
         return self._offer.silence_seconds
 
-    def _post(self, message: Message, *decided: str) -> None:
+    def _post_decision(self, message: Message, *decided: str) -> None:
         self._decided.update(decided)
         self._session.log.post(message)
 
     def _drop_if_silent(self, machine: str, limit: float) -> None:
         if self._session.log.seconds_since_heartbeat(machine) > limit:
-            self._drop(machine, f"it has not answered for {limit:g} s")
+            self._drop_machine(machine, f"it has not answered for {limit:g} s")
 
-    def _drop_if_dead(self, machine: Machine) -> None:
+    def _drop_if_launcher_died(self, machine: Machine) -> None:
         """Drop a silent machine at once if its port refuses connections, which means that its launcher was
         killed.
         """
 
         def probe() -> None:
-            if find_endpoint([(machine.address, machine.probe_port)])[1] == [REFUSED]:
-                self._drop(machine.id, "its launcher has ended")
+            if find_reachable_endpoint([(machine.address, machine.probe_port)])[1] == [REFUSED]:
+                self._drop_machine(machine.id, "its launcher has ended")
 
         if self._session.log.seconds_since_heartbeat(machine.id) <= 1:
             self._probed.discard(machine.id)
-        elif machine.id not in self._probed and self._was_reached(machine):
+        elif machine.id not in self._probed and self._has_passed_link_probe(machine):
             self._probed.add(machine.id)
             threading.Thread(target=probe, daemon=True).start()
 
-    def _was_reached(self, machine: Machine) -> bool:
+    def _has_passed_link_probe(self, machine: Machine) -> bool:
         own = (links.get(self._first.id, {}) for links in self._session.state.links.values())
         return any(machine.id in links and not links[machine.id].problem for links in own)
 
-    def _drop(self, machine: str, reason: str) -> None:
+    def _drop_machine(self, machine: str, reason: str) -> None:
         if machine not in self._lost:
             self._lost.add(machine)
-            self._post(Lost(self._first.id, machine, reason), machine)
+            self._post_decision(Lost(self._first.id, machine, reason), machine)
 
-    def _start_check(self, machines: list[Machine], new: list[str]) -> None:
+    def _start_link_check(self, machines: list[Machine], new: list[str]) -> None:
         self._checks += 1
         by_rank = sorted(machines, key=lambda machine: machine.rank)
-        self._post(Check(self._first.id, secrets.token_hex(4), by_rank, new), *new)
+        self._post_decision(Check(self._first.id, secrets.token_hex(4), by_rank, new), *new)
 
-    def _admit_initial(self, joins: list[Join]) -> None:
+    def _admit_initial_machines(self, joins: list[Join]) -> None:
         """Assign the ranks and start the link check, once all machines have asked to join."""
         missing = self._offer.machines - 1 - len(joins)
         self._report_joins(joins, f" Waiting for {format_count(missing, 'more machine')}." if missing else "")
@@ -105,7 +105,7 @@ class Admission:
         # Not by arrival: a machine that resumes from its own disk needs the rank that it had.
         others = sorted((join.machine for join in joins), key=lambda m: (m.host, m.address, m.folder))
         machines = [replace(machine, rank=rank) for rank, machine in enumerate([first, *others])]
-        self._start_check(machines, [machine.id for machine in machines])
+        self._start_link_check(machines, [machine.id for machine in machines])
 
     def _report_joins(self, joins: list[Join], waiting: str) -> None:
         for sender in self._waiting.keys() - {join.sender for join in joins}:
@@ -120,12 +120,12 @@ class Admission:
                 f"{waiting.strip()} If one was started, allow TCP port {self._port} in this one's firewall."
             )
 
-    def _readmit(self, join: Join) -> None:
+    def _admit_during_training(self, join: Join) -> None:
         """Give a machine that joins during training a free slot, preferably its former one."""
         state, machine = self._session.state, join.machine
         asked_at = self._waiting.setdefault(join.sender, (machine, time.monotonic()))[1]
         waited = time.monotonic() - asked_at
-        present = state.list_present()
+        present = state.list_present_machines()
         free = sorted(set(range(self._offer.machines)) - {other.rank for other in present})
         is_open = self._offer.elastic and 2 * len(state.done) <= self._offer.machines
         # A launcher that was killed a moment ago still counts as present. It may be this machine's own.
@@ -139,9 +139,9 @@ class Admission:
             former = [
                 m.rank for m in state.machines.values() if m.rank in free and _is_same_machine(machine, m)
             ]
-            self._start_check([*present, replace(machine, rank=(former or free)[0])], [machine.id])
+            self._start_link_check([*present, replace(machine, rank=(former or free)[0])], [machine.id])
         else:
-            self._post(Full(self._first.id, machine.id), machine.id)
+            self._post_decision(Full(self._first.id, machine.id), machine.id)
 
 
 def _is_same_machine(one: Machine, other: Machine) -> bool:

@@ -21,7 +21,7 @@ LOWER_MTU = "lower the MTU of the VPN's or tunnel's interface on both, as with `
 _LOOPBACK = ("127.", "::1")
 
 
-def format_machines(check: Check, links: AllLinks) -> str:
+def format_machine_table(check: Check, links: AllLinks) -> str:
     """Return a text table of the machines, with their devices and the rate and round trip from the first
     machine.
     """
@@ -29,19 +29,19 @@ def format_machines(check: Check, links: AllLinks) -> str:
     from_first = links.get(check.machines[0].id, {})
     for machine in check.machines:
         link = from_first.get(machine.id, Link())
-        rate, round_trip = _format_rate(link.bits_per_second), f"{link.round_trip_seconds * 1000:.2f} ms"
+        rate, round_trip = _format_bit_rate(link.bits_per_second), f"{link.round_trip_seconds * 1000:.2f} ms"
         cells = (str(machine.rank), machine.host, machine.address, describe_devices(machine))
         rows.append((*cells, str(machine.processes), rate, round_trip if link.round_trip_seconds else "-"))
     return format_table(rows)
 
 
-def _format_rate(bits: float) -> str:
+def _format_bit_rate(bits: float) -> str:
     if not bits:
         return "-"
     return f"{bits / 1e9:.3g} Gbit/s" if bits >= 0.9995e9 else f"{bits / 1e6:.3g} Mbit/s"
 
 
-def find_problems(offer: Offer, check: Check, links: AllLinks) -> list[DecentralizedError]:
+def find_launch_errors(offer: Offer, check: Check, links: AllLinks) -> list[DecentralizedError]:
     """Return an error for each way a joining machine differs from the first one, and one for the first failed
     connection.
     """
@@ -54,7 +54,7 @@ def find_problems(offer: Offer, check: Check, links: AllLinks) -> list[Decentral
             problems += _compare_settings(offer, first, machine)
     for source, target in permutations(check.machines, 2):
         if links.get(source.id, {}).get(target.id, Link()).problem:
-            return [*problems, _explain_link(source, target, links)]
+            return [*problems, _make_connection_error(source, target, links)]
     return problems
 
 
@@ -129,7 +129,7 @@ def _compare_settings(offer: Offer, first: Machine, other: Machine) -> Iterator[
             )
 
 
-def _explain_link(source: Machine, target: Machine, links: AllLinks) -> LaunchError:
+def _make_connection_error(source: Machine, target: Machine, links: AllLinks) -> LaunchError:
     problem = make_printable(links[source.id][target.id].problem)
     back = links.get(target.id, {}).get(source.id, Link("unknown"))
     given = f"machine {source} cannot connect to {target} at port {target.probe_port} ({problem})"

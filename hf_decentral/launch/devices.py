@@ -36,7 +36,7 @@ def count_cores() -> int:
     return max(1, int(min(limits)))
 
 
-def count_processes(asked: int | None, gpus: int) -> int:
+def choose_num_processes(asked: int | None, gpus: int) -> int:
     """Return the number of workers to start: ``asked`` if given, else one for each GPU, or one
     without GPUs.
     """

@@ -12,7 +12,7 @@ from hf_decentral.launch.commands import (
     make_rendezvous_flags,
     make_worker_args,
 )
-from hf_decentral.launch.devices import count_processes, find_gpus
+from hf_decentral.launch.devices import choose_num_processes, find_gpus
 from hf_decentral.launch.options import Options
 from hf_decentral.launch.settings import make_settings_environment
 from hf_decentral.network import LIGHTHOUSE_PORT as LIGHTHOUSE_PORT
@@ -22,22 +22,22 @@ def format_torchrun_commands(options: Options, settings: Mapping[str, str]) -> s
     """Return the torchrun command of each machine, assuming that all have GPUs if this one has."""
     address = options.address or list_reachable_addresses()[0]
     gpus = len(find_gpus())
-    processes = "gpu" if gpus and not options.processes else count_processes(options.processes, gpus)
+    processes = "gpu" if gpus and not options.processes else choose_num_processes(options.processes, gpus)
     lighthouse = (address, options.port or LIGHTHOUSE_PORT)
     lines = []
     if options.elastic:
         serve = ["hf-decentral", "lighthouse", "--bind", format_endpoints([lighthouse])]
         lines += ["# On this machine, in a terminal of its own:", format_command(serve)]
-    for rank in range(options.total):
+    for rank in range(options.num_machines):
         if options.elastic:
             variables = make_settings_environment(
-                {**settings, **make_elastic_settings(lighthouse, rank, options.total)}
+                {**settings, **make_elastic_settings(lighthouse, rank, options.num_machines)}
             )
             variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
             flags = ["--standalone", f"--max-restarts={options.max_restarts}"]
         else:
             variables = make_settings_environment(settings)
-            flags = make_rendezvous_flags(options.total, rank, (address, options.listen_port))
+            flags = make_rendezvous_flags(options.num_machines, rank, (address, options.listen_port))
         words = escape_for_torchrun(make_worker_args(options, settings))
         command = ["torchrun", *flags, f"--nproc-per-node={processes}", "-m", *words]
         lines += [f"# On machine {rank}{' (this one)' * (rank == 0)}:", format_command(command, variables)]

@@ -12,14 +12,14 @@ from hf_decentral.launch.messages import Done, Failure, Offer, Stop
 from hf_decentral.launch.options import Options
 from hf_decentral.launch.output import print_message
 from hf_decentral.launch.session import Session
-from hf_decentral.launch.signals import Signals
+from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.supervisor import (
     FAILED,
     STOP_SIGNALS,
     describe_failure,
-    find_cause,
+    find_root_failure,
+    poll_until,
     read_stop_signal,
-    wait_for,
 )
 from hf_decentral.launch.workers import Workers
 
@@ -43,7 +43,12 @@ class ElasticSupervisor:
     """
 
     def __init__(
-        self, session: Session, offer: Offer, options: Options, signals: Signals, join_line: str = ""
+        self,
+        session: Session,
+        offer: Offer,
+        options: Options,
+        signals: StopSignalRecorder,
+        join_line: str = "",
     ) -> None:
         self._session, self._offer, self._options, self._signals = session, offer, options, signals
         self._state, self._join_line = session.state, join_line
@@ -61,21 +66,21 @@ class ElasticSupervisor:
             FirstMachineLost: the first machine was lost.
         """
         if not self._options.attached:
-            self._session.callbacks.append(self._report_changes)
+            self._session.callbacks.append(self._report_machine_changes)
         status, limit = FAILED, self._options.max_restarts
         for restart in range(limit + 1):
             if restart:
                 print_message(f"Restarting this machine's workers ({restart} of {limit}).")
             workers = start()
             try:
-                status = self._watch(workers)
+                status = self._watch_workers(workers)
             finally:
                 workers.kill()
-            if status != FAILED or self._is_permanent or self._has_finished():
+            if status != FAILED or self._is_permanent or self._has_majority_finished():
                 break
         else:
             print_message("This machine's workers are not restarted again; see --max-restarts.")
-        return self._serve_others(status) if self._is_first else status
+        return self._serve_lighthouse_until_others_leave(status) if self._is_first else status
 
     def _get_stop_signal(self) -> int:
         stops = (s.signal for s in self._state.stops if s.sender == self._offer.sender)
@@ -86,36 +91,38 @@ class ElasticSupervisor:
             self._session.log.post(Stop(self._session.me, int(signal.SIGINT), True))
         return self._signals.kill_requested or any(stop.at_once for stop in self._state.stops)
 
-    def _watch(self, workers: Workers) -> int:
+    def _watch_workers(self, workers: Workers) -> int:
         session = self._session
         while not any(end.status for end in workers.poll()):
             if workers.have_ended() and not any(end.status for end in workers.poll()):
                 session.log.post(Done(session.me))
                 return 0
             if number := self._get_stop_signal():
-                return self._stop(workers, number)
+                return self._stop_workers(workers, number)
             if reason := session.describe_lost_contact(self._offer.silence_seconds):
                 print_message(f"The first machine was lost: {reason}.")
-                status = self._stop(workers, int(signal.SIGTERM))
+                status = self._stop_workers(workers, int(signal.SIGTERM))
                 if self._options.attached or self._signals.received:
                     return status
                 raise FirstMachineLost
             self._warn_if_others_finished()
             session.poll()
         if number := self._get_stop_signal() or max(map(read_stop_signal, workers.poll())):
-            return self._stop(workers, number)
-        wait_for(session, workers.have_ended, _SIBLING_SECONDS)
+            return self._stop_workers(workers, number)
+        poll_until(session, workers.have_ended, _SIBLING_SECONDS)
         failures = [
-            Failure(session.me, end.describe(), end.excerpt()) for end in workers.poll() if end.status
+            Failure(session.me, end.describe(), end.get_output_excerpt())
+            for end in workers.poll()
+            if end.status
         ]
-        failure = find_cause(failures) or failures[0]
+        failure = find_root_failure(failures) or failures[0]
         self._is_permanent = bool(_PERMANENT.search(failure.output))
         session.log.post(failure)
         if not self._options.attached:
             print_message(describe_failure(session, failure))
         return FAILED
 
-    def _has_finished(self) -> bool:
+    def _has_majority_finished(self) -> bool:
         return 2 * len(self._state.done) > self._offer.machines
 
     def _warn_if_others_finished(self) -> None:
@@ -123,7 +130,7 @@ class ElasticSupervisor:
 
         They are not killed: they may be waiting forever, but they may also be saving.
         """
-        if not self._has_finished():
+        if not self._has_majority_finished():
             self._remind_at = time.monotonic() + _LATE_SECONDS
         elif time.monotonic() > self._remind_at:
             self._remind_at = math.inf
@@ -131,36 +138,36 @@ class ElasticSupervisor:
                 "The other machines have finished. If the workers here still wait for them, press Ctrl-C."
             )
 
-    def _stop(self, workers: Workers, number: int) -> int:
+    def _stop_workers(self, workers: Workers, number: int) -> int:
         if self._is_first and self._signals.received:
             self._session.log.post(Stop(self._session.me, number, False))
-        workers.signal(number)
+        workers.send_signal(number)
         if not self._options.attached:
             print_message("\nWaiting for this machine's workers to save. A second Ctrl-C kills them.")
         seconds = self._options.save_timeout
-        wait_for(self._session, lambda: workers.have_ended() or self._should_kill_now(), seconds)
+        poll_until(self._session, lambda: workers.have_ended() or self._should_kill_now(), seconds)
         if not workers.have_ended():
             print_message("The workers were killed before they had saved; see --save-timeout.")
         return 128 + number
 
-    def _serve_others(self, status: int) -> int:
+    def _serve_lighthouse_until_others_leave(self, status: int) -> int:
         """Keep the first machine's lighthouse server running until the other machines have left; return
         ``status``.
         """
         session, stopping = self._session, bool(self._signals.received)
-        if status and not stopping and len(self._state.list_present()) > 1:
+        if status and not stopping and len(self._state.list_present_machines()) > 1:
             print_message("The lighthouse stays while the other machines train. Ctrl-C stops them.")
         # The slot of the first machine cannot be taken, and one of two machines is no majority.
         hopeless = status != 0 and self._offer.machines == 2
-        while len(self._state.list_present()) > 1 and not self._should_kill_now():
+        while len(self._state.list_present_machines()) > 1 and not self._should_kill_now():
             if (self._signals.received or hopeless) and not self._state.stops:
                 number = self._signals.received or int(signal.SIGTERM)
                 session.log.post(Stop(session.me, number, False))
-                wait_for(session, lambda: self._state.stops, 5.0)
+                poll_until(session, lambda: self._state.stops, 5.0)
             session.poll()
         return status
 
-    def _report_changes(self) -> None:
+    def _report_machine_changes(self) -> None:
         """Print the failures, joins and departures of other machines since the last call."""
         state, me = self._state, self._session.me
         for failure in state.failures[self._reported_failures :]:

@@ -32,7 +32,7 @@ _TAIL_BYTES = 16_384
 _POLL_SECONDS = 0.1
 
 
-class _Relay:
+class _OutputRelay:
     """Copies the worker's output to one of this process's streams, and keeps the last bytes in ``tail``."""
 
     def __init__(self, stream: int) -> None:
@@ -44,7 +44,7 @@ class _Relay:
             fcntl.ioctl(self.writer, termios.TIOCSWINSZ, fcntl.ioctl(stream, termios.TIOCGWINSZ, bytes(8)))
         else:
             self._reader, self.writer = os.pipe()
-        threading.Thread(target=self._copy, daemon=True).start()
+        threading.Thread(target=self._forward_output, daemon=True).start()
 
     def drain(self) -> None:
         """Wait briefly until the worker's output so far has been forwarded. Its children may keep writing."""
@@ -54,7 +54,7 @@ class _Relay:
                 if not select.select([self._reader], [], [], 0)[0]:
                     return
 
-    def _copy(self) -> None:
+    def _forward_output(self) -> None:
         while select.select([self._reader], [], []):
             with self._busy:
                 data = os.read(self._reader, 1 << 16)
@@ -93,8 +93,10 @@ def main(folder: str, *command: str) -> None:
     """Run the worker, report its exit status, and wait to be killed."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: None)  # unlike SIG_IGN, the worker does not inherit this
-    errors = _Relay(2)
-    output = errors if os.path.sameopenfile(1, 2) else _Relay(1)  # one relay keeps the order of the lines
+    errors = _OutputRelay(2)
+    output = (
+        errors if os.path.sameopenfile(1, 2) else _OutputRelay(1)
+    )  # one relay keeps the order of the lines
     worker = subprocess.Popen(command, stdout=output.writer, stderr=errors.writer)
     threading.Thread(target=_exit_with_launcher, args=(folder,)).start()
     threading.Thread(target=_forward_signal, args=(folder,), daemon=True).start()

@@ -14,7 +14,7 @@ from dataclasses import replace
 from hf_decentral.elastic import lighthouse
 from hf_decentral.errors import DecentralizedError, LaunchError
 from hf_decentral.launch import addresses, commands, devices, rendezvous, settings
-from hf_decentral.launch.admission import Admission
+from hf_decentral.launch.admission import MachineAdmitter
 from hf_decentral.launch.dry_run import format_torchrun_commands
 from hf_decentral.launch.elastic import ElasticSupervisor, FirstMachineLost
 from hf_decentral.launch.messages import Check, Join, Machine, Offer
@@ -23,10 +23,10 @@ from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.probe import ProbeServer
 from hf_decentral.launch.script import describe_program
 from hf_decentral.launch.session import Session
-from hf_decentral.launch.signals import Signals
+from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh import RemoteLaunchers, make_ssh_command
-from hf_decentral.launch.store import host_store, import_torch
-from hf_decentral.launch.supervisor import Supervisor, wait_for
+from hf_decentral.launch.store import import_torch_quietly, serve_tcp_store
+from hf_decentral.launch.supervisor import Supervisor, poll_until
 from hf_decentral.launch.workers import Workers
 from hf_decentral.network import get_source_address
 
@@ -55,18 +55,18 @@ def launch(options: Options) -> int:
         print_message(
             f"{flag} goes to the script, since it follows its name. The launcher's flags come before it."
         )
-    import_torch()
+    import_torch_quietly()
     named = settings.collect_settings(options.settings)
     if options.dry_run:
         sys.stdout.write(f"{format_torchrun_commands(options, named)}\n")
         return 0
     gpus, cores = devices.find_gpus(), devices.count_cores()
-    processes = devices.count_processes(options.processes, len(gpus))
+    processes = devices.choose_num_processes(options.processes, len(gpus))
     program = replace(program, settings=named)
     machine = Machine("", socket.gethostname(), os.getcwd(), "", 0, gpus, cores, processes, program)
-    with Signals() as signals:
+    with StopSignalRecorder() as signals:
         if not endpoints:
-            return _Launcher(options, machine, signals).run_as_first()
+            return _Launcher(options, machine, signals).run_as_first_machine()
         again = False
         while True:
             try:
@@ -81,13 +81,13 @@ class _Launcher:
     workers.
     """
 
-    def __init__(self, options: Options, machine: Machine, signals: Signals) -> None:
+    def __init__(self, options: Options, machine: Machine, signals: StopSignalRecorder) -> None:
         self._options, self._signals = options, signals
         self._me = replace(machine, id=secrets.token_hex(8))
         self._resources = ExitStack()
         self._join_line = ""
 
-    def run_as_first(self) -> int:
+    def run_as_first_machine(self) -> int:
         """Run as the first machine: serve the TCPStore, wait for the other machines, train, and return the
         exit status.
         """
@@ -109,17 +109,20 @@ class _Launcher:
             self._print_join_command(words)
             remotes = RemoteLaunchers(options.ssh_command, options.ssh, words)
             resources.callback(remotes.close)
-            resources.enter_context(host_store(listener, local))
+            resources.enter_context(serve_tcp_store(listener, local))
             reserved = resources.enter_context(addresses.reserve_port())
             silence = max(float(chosen.get("comm_timeout", _SILENCE_SECONDS)), _LEAST_SILENCE_SECONDS)
-            terms = (options.total, options.elastic, chosen, options.allow_different)
+            terms = (options.num_machines, options.elastic, chosen, options.allow_different)
             offer = Offer(self._me.id, *terms, reserved.getsockname()[1], silence)
-            session = resources.enter_context(self._connect(local, port))
+            session = resources.enter_context(self._open_session(local, port))
             session.log.post(offer)
-            session.callbacks += [Admission(session, offer, self._me, port), remotes.raise_if_ended]
+            session.callbacks += [
+                MachineAdmitter(session, offer, self._me, port),
+                remotes.raise_if_launcher_exited,
+            ]
             check = rendezvous.await_admission(session, offer, options, self._signals)
-            session.callbacks.remove(remotes.raise_if_ended)
-            return self._train(session, offer, check)
+            session.callbacks.remove(remotes.raise_if_launcher_exited)
+            return self._check_links_and_run_workers(session, offer, check)
 
     def join(self, endpoints: list[addresses.Endpoint], *, again: bool) -> int:
         """Join the first machine's run, train, and return the exit status."""
@@ -127,27 +130,27 @@ class _Launcher:
         self._me = replace(
             self._me, address=addresses.choose_training_address(get_source_address(endpoint[0]))
         )
-        with self._resources, self._connect(*endpoint) as session:
-            offer = rendezvous.await_offer(session, endpoint, self._signals)
+        with self._resources, self._open_session(*endpoint) as session:
+            offer = rendezvous.wait_for_run_announcement(session, endpoint, self._signals)
             session.log.post(Join(self._me.id, self._me, endpoint[0]))
             if not self._options.attached:
                 where = addresses.format_endpoints([endpoint])
                 print_message(f"Joining the run of {format_count(offer.machines, 'machine')} at {where}.")
             check = rendezvous.await_admission(session, offer, self._options, self._signals)
-            return self._train(session, offer, check)
+            return self._check_links_and_run_workers(session, offer, check)
 
     def _print_join_command(self, words: list[str]) -> None:
         options = self._options
         self._join_line = commands.format_command(["hf-decentral", "launch", *words])
         if options.ssh:
             print_message(f"Starting {', '.join(options.ssh)} through ssh.")
-        if missing := options.total - 1 - len(options.ssh):
+        if missing := options.num_machines - 1 - len(options.ssh):
             where = "it" if missing == 1 else "each"
             print_message(f"Waiting for {format_count(missing, 'more machine')}. Run this on {where}:")
             print_message(f"\n    {self._join_line}\n")
 
     @contextmanager
-    def _connect(self, address: str, port: int) -> Iterator[Session]:
+    def _open_session(self, address: str, port: int) -> Iterator[Session]:
         """Yield a session with the first machine's store while serving link probes; on exit, tell the others
         why this machine leaves.
         """
@@ -163,10 +166,12 @@ class _Launcher:
                 if not self._options.join and not self._signals.kill_requested:
                     # The store ends with this launcher, and the others may not have read its last messages.
                     session.callbacks.clear()
-                    wait_for(session, lambda: len(session.state.list_present()) <= 1, _SHUTDOWN_SECONDS)
+                    poll_until(
+                        session, lambda: len(session.state.list_present_machines()) <= 1, _SHUTDOWN_SECONDS
+                    )
                 session.leave(reason)
 
-    def _train(self, session: Session, offer: Offer, check: Check) -> int:
+    def _check_links_and_run_workers(self, session: Session, offer: Offer, check: Check) -> int:
         options, signals = self._options, self._signals
         rendezvous.await_link_check(session, offer, check, options, signals)
         me, first = session.state.machines[self._me.id], check.machines[0]

@@ -195,21 +195,23 @@ def decode(line: bytes) -> Message | None:
     """Parse a line of JSON into a message. Return None if it is malformed."""
     try:
         ((name, content),) = json.loads(line).items()
-        message: Message = _convert(content, _KINDS[name])
+        message: Message = _convert_json_value(content, _KINDS[name])
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return None
     return message
 
 
-def _convert(value: Any, kind: Any) -> Any:
+def _convert_json_value(value: Any, kind: Any) -> Any:
     """Return a JSON value as the declared type, or raise TypeError or KeyError."""
     container = get_origin(kind)
     if type(value) is not (dict if is_dataclass(kind) else container or kind):
         raise TypeError(f"expected {kind}")
     if container is list:
-        return [_convert(item, get_args(kind)[0]) for item in value]
+        return [_convert_json_value(item, get_args(kind)[0]) for item in value]
     if container is dict:
-        return {key: _convert(item, get_args(kind)[1]) for key, item in value.items()}
+        return {key: _convert_json_value(item, get_args(kind)[1]) for key, item in value.items()}
     if isinstance(value, dict):
-        return kind(**{name: _convert(value[name], inner) for name, inner in get_type_hints(kind).items()})
+        return kind(
+            **{name: _convert_json_value(value[name], inner) for name, inner in get_type_hints(kind).items()}
+        )
     return value

@@ -43,8 +43,8 @@ class Options:
     attached: bool = False
 
     def __post_init__(self) -> None:
-        self._check_role()
-        if self.address and not _is_address(self.address):
+        self._check_first_or_joining_flags()
+        if self.address and not _is_ip_address(self.address):
             raise out_of_range(
                 "--address", self.address, "an IP address of this machine", "`ip addr` lists them"
             )
@@ -53,7 +53,7 @@ class Options:
             if value is not None and not least <= value <= most:
                 expected = f"{least} or more" if most == math.inf else f"{least} to {most}"
                 raise out_of_range(_format_flag(name), value, expected, "give another number")
-        if self.total <= len(self.ssh):
+        if self.num_machines <= len(self.ssh):
             expected = f"at least {len(self.ssh) + 1}: this machine and those of --ssh"
             raise out_of_range("--machines", self.machines, expected, "leave it out")
         for name in self.allow_different:
@@ -61,7 +61,7 @@ class Options:
                 raise unknown_name("value of --allow-different", name, COMPARED)
 
     @property
-    def total(self) -> int:
+    def num_machines(self) -> int:
         """The number of machines in the run, including this one: ``--machines``, or the ``--ssh`` targets
         plus one.
         """
@@ -80,7 +80,7 @@ class Options:
         given = {word.partition("=")[0] for word in self.command[1:]}
         return [flag for flag in map(_format_flag, _LAUNCHER_ONLY_FLAGS) if flag in given]
 
-    def _check_role(self) -> None:
+    def _check_first_or_joining_flags(self) -> None:
         if not self.join and self.machines is None and not self.ssh:
             raise SettingsError(
                 "neither --machines nor --join was given before the script's name",
@@ -109,7 +109,7 @@ _RANGES = {
 }
 
 
-def _is_address(text: str) -> bool:
+def _is_ip_address(text: str) -> bool:
     try:
         return not ipaddress.ip_address(text).is_unspecified
     except ValueError:

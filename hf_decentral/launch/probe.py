@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 
-from hf_decentral.launch.addresses import CONNECT_SECONDS, describe_error, open_listener
+from hf_decentral.launch.addresses import CONNECT_SECONDS, describe_socket_error, open_listener
 from hf_decentral.launch.messages import Link, Machine
 
 STALLS = "small packets pass and large ones do not"
@@ -35,7 +35,7 @@ class ProbeServer:
         self._me = me.encode()
         self._listener = open_listener("", 0)
         self.port: int = self._listener.getsockname()[1]
-        threading.Thread(target=self._accept, name="probes", daemon=True).start()
+        threading.Thread(target=self._accept_connections, name="probes", daemon=True).start()
 
     def close(self) -> None:
         """Stop listening."""
@@ -43,24 +43,24 @@ class ProbeServer:
             self._listener.shutdown(socket.SHUT_RDWR)  # wakes accept()
         self._listener.close()
 
-    def _accept(self) -> None:
+    def _accept_connections(self) -> None:
         with suppress(OSError):
             while True:
-                threading.Thread(target=self._answer, args=self._listener.accept(), daemon=True).start()
+                threading.Thread(target=self._answer_probe, args=self._listener.accept(), daemon=True).start()
 
-    def _answer(self, connection: socket.socket, peer: tuple[str, int]) -> None:
+    def _answer_probe(self, connection: socket.socket, peer: tuple[str, int]) -> None:
         with connection, suppress(OSError, ValueError):
             connection.settimeout(CONNECT_SECONDS)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             request = _receive_exactly(connection, len(self._me) + 1)
             if request[:-1] != self._me:
                 return
-            _write_field(connection, peer[0].removeprefix("::ffff:"))
+            _send_padded_text(connection, peer[0].removeprefix("::ffff:"))
             if request.endswith(_SEND):
                 _send_zeros(connection)
             elif request.endswith(_RECEIVE):
-                seconds = min(float(_read_field(connection)), _RATE_SECONDS)
-                _write_field(connection, str(_measure_rate(connection, seconds)))
+                seconds = min(float(_receive_padded_text(connection)), _RATE_SECONDS)
+                _send_padded_text(connection, str(_measure_receive_rate(connection, seconds)))
             while data := connection.recv(len(_ZEROS)):
                 if request.endswith(_ECHO):
                     connection.sendall(data)
@@ -77,17 +77,19 @@ def probe_links(targets: Sequence[Machine], *, rates: bool) -> dict[str, Link]:
         for target in targets:
             seconds = min(_RATE_SECONDS, _ALL_RATES_SECONDS / 2 / len(targets))
             with suppress(OSError, ValueError):  # a link that is too slow to be measured may still train
-                links[target.id] = replace(links[target.id], bits_per_second=_probe_rate(target, seconds))
+                links[target.id] = replace(
+                    links[target.id], bits_per_second=_probe_bandwidth(target, seconds)
+                )
     return links
 
 
-def _connect(target: Machine, mode: bytes) -> tuple[socket.socket, str]:
+def _connect_to_probe_server(target: Machine, mode: bytes) -> tuple[socket.socket, str]:
     """Return a connection to the target's probe server, and this machine's address as it sees it."""
     connection = socket.create_connection((target.address, target.probe_port), CONNECT_SECONDS)
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.sendall(target.id.encode() + mode)
-        return connection, _read_field(connection)
+        return connection, _receive_padded_text(connection)
     except OSError:
         connection.close()
         raise
@@ -95,15 +97,15 @@ def _connect(target: Machine, mode: bytes) -> tuple[socket.socket, str]:
 
 def _probe_link(target: Machine) -> Link:
     try:
-        connection, seen_as = _connect(target, _ECHO)
+        connection, seen_as = _connect_to_probe_server(target, _ECHO)
     except OSError as error:
-        return Link(describe_error(error))
+        return Link(describe_socket_error(error))
     with connection:
         try:
             round_trip = min(_time_echo(connection, 1) for _ in range(3))
             _time_echo(connection, _LARGE)
         except OSError as error:
-            return Link(STALLS if isinstance(error, TimeoutError) else describe_error(error), seen_as)
+            return Link(STALLS if isinstance(error, TimeoutError) else describe_socket_error(error), seen_as)
     return Link("", seen_as, round_trip)
 
 
@@ -114,14 +116,14 @@ def _time_echo(connection: socket.socket, size: int) -> float:
     return time.perf_counter() - began
 
 
-def _probe_rate(target: Machine, seconds: float) -> float:
+def _probe_bandwidth(target: Machine, seconds: float) -> float:
     """Measure the bandwidth to and from a machine, and return the lower one in bits per second."""
-    with _connect(target, _SEND)[0] as connection:
-        down = _measure_rate(connection, seconds)
-    with _connect(target, _RECEIVE)[0] as connection:
-        _write_field(connection, str(seconds))
+    with _connect_to_probe_server(target, _SEND)[0] as connection:
+        down = _measure_receive_rate(connection, seconds)
+    with _connect_to_probe_server(target, _RECEIVE)[0] as connection:
+        _send_padded_text(connection, str(seconds))
         _send_zeros(connection)
-        up = float(_read_field(connection))
+        up = float(_receive_padded_text(connection))
     return min(down, up)
 
 
@@ -135,7 +137,7 @@ def _send_zeros(connection: socket.socket) -> None:
         connection.send(_ZEROS)
 
 
-def _measure_rate(connection: socket.socket, seconds: float) -> float:
+def _measure_receive_rate(connection: socket.socket, seconds: float) -> float:
     """Receive for ``seconds`` and return the bits per second, ignoring the first third because of TCP's slow
     start.
     """
@@ -158,9 +160,9 @@ def _receive_exactly(connection: socket.socket, size: int) -> bytes:
     return data
 
 
-def _write_field(connection: socket.socket, text: str) -> None:
+def _send_padded_text(connection: socket.socket, text: str) -> None:
     connection.sendall(text.encode().ljust(_FIELD))
 
 
-def _read_field(connection: socket.socket) -> str:
+def _receive_padded_text(connection: socket.socket) -> str:
     return _receive_exactly(connection, _FIELD).decode(errors="replace").strip()

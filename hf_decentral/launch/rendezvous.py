@@ -7,13 +7,13 @@ import time
 from collections.abc import Sequence
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.launch.addresses import REFUSED, Endpoint, find_endpoint, format_endpoints
-from hf_decentral.launch.checks import LOWER_MTU, find_problems, format_machines
+from hf_decentral.launch.addresses import REFUSED, Endpoint, find_reachable_endpoint, format_endpoints
+from hf_decentral.launch.checks import LOWER_MTU, find_launch_errors, format_machine_table
 from hf_decentral.launch.messages import Check, Offer
 from hf_decentral.launch.options import Options
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, Session
-from hf_decentral.launch.signals import Signals
+from hf_decentral.launch.signals import StopSignalRecorder
 
 _UNREACHABLE_SECONDS = 6.0
 _CHECK_SECONDS = 20.0
@@ -22,7 +22,7 @@ _SILENCE_ADVICE = f"look at its output. If it was running, large packets may be 
 
 
 def wait_for_first_machine(
-    endpoints: Sequence[Endpoint], options: Options, signals: Signals, *, again: bool
+    endpoints: Sequence[Endpoint], options: Options, signals: StopSignalRecorder, *, again: bool
 ) -> Endpoint:
     """Return the endpoint at which the first machine listens, and wait for it if it has not started.
 
@@ -31,7 +31,7 @@ def wait_for_first_machine(
     """
     began, told = time.monotonic(), again
     while True:
-        endpoint, problems = find_endpoint(endpoints)
+        endpoint, problems = find_reachable_endpoint(endpoints)
         if endpoint is not None:
             return endpoint
         waited = time.monotonic() - began
@@ -54,7 +54,7 @@ def wait_for_first_machine(
         signals.exit_if_received()
 
 
-def await_offer(session: Session, endpoint: Endpoint, signals: Signals) -> Offer:
+def wait_for_run_announcement(session: Session, endpoint: Endpoint, signals: StopSignalRecorder) -> Offer:
     """Wait for the first machine's announcement of the run's size and settings, and return it."""
     deadline = time.monotonic() + SILENT_BEFORE_TRAINING
     while session.state.offer is None:
@@ -69,14 +69,14 @@ def await_offer(session: Session, endpoint: Endpoint, signals: Signals) -> Offer
     return session.state.offer
 
 
-def await_admission(session: Session, offer: Offer, options: Options, signals: Signals) -> Check:
+def await_admission(session: Session, offer: Offer, options: Options, signals: StopSignalRecorder) -> Check:
     """Wait until the first machine admits this one, and return its message with the run's machines and their
     ranks.
     """
     state = session.state
     deadline = time.monotonic() + (options.join_timeout if offer.sender == session.me else math.inf)
     while not (checks := [check for check in state.checks if session.me in check.new]):
-        _raise_if_cut_off(session, offer)
+        _raise_if_first_machine_lost(session, offer)
         if session.me in state.refused:
             raise LaunchError(
                 f"the run has no place for this machine: it has its "
@@ -97,12 +97,12 @@ def await_admission(session: Session, offer: Offer, options: Options, signals: S
 
 
 def await_link_check(
-    session: Session, offer: Offer, check: Check, options: Options, signals: Signals
+    session: Session, offer: Offer, check: Check, options: Options, signals: StopSignalRecorder
 ) -> None:
     """Wait for all link probes, print the table of machines, and raise if this machine cannot train."""
     state, deadline = session.state, time.monotonic() + _CHECK_SECONDS
     while silent := [m for m in check.machines if m.id not in state.links.get(check.id, {})]:
-        _raise_if_cut_off(session, offer)
+        _raise_if_first_machine_lost(session, offer)
         gone = [machine for machine in silent if machine.id in state.gone]
         if gone == silent and session.me in check.new and len(check.new) == 1:
             break  # a returning machine needs only those that are still there
@@ -117,14 +117,14 @@ def await_link_check(
         signals.exit_if_received()
     links = state.links[check.id]
     if not options.attached:
-        print_message(format_machines(check, links))
-    if problems := find_problems(offer, check, links):
+        print_message(format_machine_table(check, links))
+    if problems := find_launch_errors(offer, check, links):
         for problem in problems[:-1]:
             print_message(f"{type(problem).__name__}: {problem}")
         raise problems[-1]
 
 
-def _raise_if_cut_off(session: Session, offer: Offer) -> None:
+def _raise_if_first_machine_lost(session: Session, offer: Offer) -> None:
     reason = session.state.gone.get(offer.sender) or session.describe_lost_contact(SILENT_BEFORE_TRAINING)
     if reason:
         raise LaunchError(

@@ -55,10 +55,10 @@ def describe_program(options: Options) -> Program:
     name, *arguments = options.command
     path = find_module(name).origin if options.module else name
     digest = compute_checksum(Path(path)) if path and os.path.isfile(path) else name
-    return Program(name, digest, arguments, _digest_configurations(arguments), find_versions(), {})
+    return Program(name, digest, arguments, _hash_config_files(arguments), find_versions(), {})
 
 
-def _digest_configurations(arguments: list[str]) -> dict[str, str]:
+def _hash_config_files(arguments: list[str]) -> dict[str, str]:
     digests = {}
     for word in arguments:
         name = word.partition("=")[2] if word.startswith("-") else word

@@ -41,7 +41,7 @@ class RunState:
     done: set[str] = field(default_factory=set)
     gone: dict[str, str] = field(default_factory=dict)
 
-    def list_present(self) -> list[Machine]:
+    def list_present_machines(self) -> list[Machine]:
         """Return the admitted machines that have neither left nor been lost."""
         return [machine for machine in self.machines.values() if machine.id not in self.gone]
 
@@ -96,7 +96,7 @@ class Session:
         for message in self.log.receive():
             self.state.apply(message)
             if isinstance(message, Check) and self.me in (machine.id for machine in message.machines):
-                threading.Thread(target=self._probe, args=(message,), daemon=True).start()
+                threading.Thread(target=self._probe_and_post_links, args=(message,), daemon=True).start()
         for callback in self.callbacks:
             callback()
 
@@ -113,7 +113,7 @@ class Session:
         self.log.post(messages.Left(self.me, reason))
         self.log.close()
 
-    def _probe(self, check: Check) -> None:
+    def _probe_and_post_links(self, check: Check) -> None:
         targets = [m for m in check.machines if m.id != self.me and {m.id, self.me}.intersection(check.new)]
         links = probe_links(targets, rates=self.me == check.sender)
         self.log.post(messages.Links(self.me, check.id, links))

@@ -9,7 +9,7 @@ from typing import Any
 _DUPLICATE_SECONDS = 0.25  # a terminal and a wrapper process may both deliver one Ctrl-C
 
 
-class Signals:
+class StopSignalRecorder:
     """Records SIGINT, SIGTERM and SIGHUP inside a ``with`` block.
 
     Attributes:
@@ -23,18 +23,18 @@ class Signals:
         self._since = 0.0
         self._previous: dict[int, Any] = {}
 
-    def __enter__(self) -> Signals:
+    def __enter__(self) -> StopSignalRecorder:
         numbers = [signal.SIGINT, signal.SIGTERM]
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under nohup
             numbers.append(signal.SIGHUP)
-        self._previous = {number: signal.signal(number, self._record) for number in numbers}
+        self._previous = {number: signal.signal(number, self._record_signal) for number in numbers}
         return self
 
     def __exit__(self, *error: object) -> None:
         for number, handler in self._previous.items():
             signal.signal(number, handler)
 
-    def _record(self, number: int, frame: object) -> None:
+    def _record_signal(self, number: int, frame: object) -> None:
         if not self.received:
             self.received = int(signal.SIGTERM if number == signal.SIGHUP else number)
             self._since = time.monotonic()

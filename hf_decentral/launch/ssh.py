@@ -71,7 +71,7 @@ class RemoteLaunchers:
         for thread in self._threads:
             thread.start()
 
-    def raise_if_ended(self) -> None:
+    def raise_if_launcher_exited(self) -> None:
         """Raise a LaunchError if a launcher has exited. Call it only before training starts."""
         for (target, client), thread in zip(self._clients, self._threads, strict=True):
             if client.poll() is None:

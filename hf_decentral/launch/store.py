@@ -19,7 +19,7 @@ _POLL_SECONDS = 0.2
 _TIMEOUT = timedelta(seconds=10)
 
 
-def import_torch() -> None:
+def import_torch_quietly() -> None:
     """Import torch without its C++ warnings, which describe each lost connection by a stack trace."""
     quiet = "TORCH_CPP_LOG_LEVEL" not in os.environ
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")
@@ -31,7 +31,7 @@ def import_torch() -> None:
 
 
 @contextmanager
-def host_store(listener: socket.socket, address: str) -> Iterator[None]:
+def serve_tcp_store(listener: socket.socket, address: str) -> Iterator[None]:
     """Run a TCPStore server, which takes over a socket that listens at ``address``."""
     from torch._C._distributed_c10d import TCPStore
 
@@ -68,7 +68,9 @@ class SharedLog:
         self._answered_at = time.monotonic()
         self._beats: dict[str, tuple[int, float]] = {}
         self._wake, self._closing = threading.Event(), False
-        self._thread = threading.Thread(target=self._run, args=(address, port), name="store", daemon=True)
+        self._thread = threading.Thread(
+            target=self._poll_store, args=(address, port), name="store", daemon=True
+        )
         self._thread.start()
 
     def post(self, message: Message) -> None:
@@ -96,19 +98,19 @@ class SharedLog:
         self._wake.set()
         self._thread.join(2.0)
 
-    def _run(self, address: str, port: int) -> None:
+    def _poll_store(self, address: str, port: int) -> None:
         from torch._C._distributed_c10d import TCPStore
 
         try:
             store = TCPStore(address, port, timeout=_TIMEOUT)
             while self._outbox or not self._closing:
                 self._wake.clear()
-                self._exchange(store)
+                self._sync_log_and_heartbeats(store)
                 self._wake.wait(0 if self._closing else _POLL_SECONDS)
         except RuntimeError:
             self.broken = True
 
-    def _exchange(self, store: Any) -> None:
+    def _sync_log_and_heartbeats(self, store: Any) -> None:
         while self._outbox:
             store.append(_LOG, encode(self._outbox.popleft()))
             store.add(_LENGTH, 1)

@@ -13,8 +13,8 @@ from hf_decentral.launch.messages import Done, Failure, Offer, Stop, Success
 from hf_decentral.launch.options import Options
 from hf_decentral.launch.output import make_printable, print_message
 from hf_decentral.launch.session import Session
-from hf_decentral.launch.signals import Signals
-from hf_decentral.launch.workers import Exit, Workers
+from hf_decentral.launch.signals import StopSignalRecorder
+from hf_decentral.launch.workers import ProcessExit, Workers
 
 FAILED = 1
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -29,7 +29,7 @@ _CONSEQUENCE = re.compile(
 )
 
 
-def find_cause(failures: list[Failure]) -> Failure | None:
+def find_root_failure(failures: list[Failure]) -> Failure | None:
     """Return the first worker failure that is not just a connection error caused by another failure,
     or None.
     """
@@ -43,19 +43,19 @@ def describe_failure(session: Session, failure: Failure) -> str:
     return make_printable(f"On {where}, {failure.ending}{output}")
 
 
-def wait_for(session: Session, condition: Callable[[], object], seconds: float) -> None:
+def poll_until(session: Session, condition: Callable[[], object], seconds: float) -> None:
     """Poll the session until ``condition()`` is true or ``seconds`` have passed."""
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:
         session.poll()
 
 
-def read_stop_signal(end: Exit) -> int:
+def read_stop_signal(end: ProcessExit) -> int:
     """Return the signal that a worker handled before exiting with status 128 plus its number, or 0."""
     return end.status - 128 if end.status - 128 in STOP_SIGNALS else 0
 
 
-def _describe_stop(stop: Stop, exits: list[Exit]) -> str:
+def _describe_stop(stop: Stop, exits: list[ProcessExit]) -> str:
     verdict = f"The run was stopped by {signal.Signals(stop.signal).name}."
     # Python turns SIGINT into an exception, for which hf_decentral.run prints the same warning.
     if any(read_stop_signal(end) or not end.status for end in exits):
@@ -66,7 +66,7 @@ def _describe_stop(stop: Stop, exits: list[Exit]) -> str:
 class Supervisor:
     """Runs this machine's workers until all machines are done, a signal stops them, or one fails."""
 
-    def __init__(self, session: Session, offer: Offer, options: Options, signals: Signals) -> None:
+    def __init__(self, session: Session, offer: Offer, options: Options, signals: StopSignalRecorder) -> None:
         self._session, self._offer, self._options, self._signals = session, offer, options, signals
         self._state = session.state
         self._own: list[Failure] = []
@@ -80,19 +80,19 @@ class Supervisor:
         """Start the workers, watch them until the run ends, and return the launcher's exit status."""
         workers = start()
         try:
-            status, verdict = self._watch(workers)
+            status, verdict = self._watch_workers(workers)
         finally:
             workers.kill()
         if verdict and not (self._options.attached and not self._session.log.broken):
             print_message(verdict)
         return status
 
-    def _watch(self, workers: Workers) -> tuple[int, str]:
+    def _watch_workers(self, workers: Workers) -> tuple[int, str]:
         state = self._state
         while True:
             self._session.poll()
-            self._follow_signals(workers)
-            self._post_exits(workers)
+            self._forward_stop_signals(workers)
+            self._announce_worker_exits(workers)
             self._warn_of_early_exit()
             if self._stop and state.done >= state.machines.keys():
                 return 128 + self._stop.signal, _describe_stop(self._stop, workers.poll())
@@ -105,10 +105,10 @@ class Supervisor:
             if time.monotonic() > self._deadline:
                 seconds = self._options.save_timeout
                 return FAILED, f"The workers were killed {seconds:g} s after the signal; see --save-timeout."
-            if state.failures or self._own or self._describe_loss():
+            if state.failures or self._own or self._describe_lost_machine():
                 return FAILED, self._abort_run(workers)
 
-    def _follow_signals(self, workers: Workers) -> None:
+    def _forward_stop_signals(self, workers: Workers) -> None:
         if self._stop:
             return
         # A scheduler may signal the workers themselves.
@@ -119,18 +119,20 @@ class Supervisor:
             self._session.log.post(stops[0])
         if stops:
             self._stop, self._deadline = stops[0], time.monotonic() + self._options.save_timeout
-            workers.signal(self._stop.signal)
+            workers.send_signal(self._stop.signal)
             name, where = signal.Signals(self._stop.signal).name, self._state.machines[self._stop.sender]
             if not self._options.attached:
                 print_message(
                     f"\n{name} on {where}: waiting for the workers to save. A second Ctrl-C kills them."
                 )
 
-    def _post_exits(self, workers: Workers) -> None:
+    def _announce_worker_exits(self, workers: Workers) -> None:
         ended, exits = workers.have_ended(), workers.poll()
         for end in exits[self._seen :]:
-            failure = Failure(self._session.me, end.describe(), end.excerpt())
-            by_signal = read_stop_signal(end) or -end.status in STOP_SIGNALS or not find_cause([failure])
+            failure = Failure(self._session.me, end.describe(), end.get_output_excerpt())
+            by_signal = (
+                read_stop_signal(end) or -end.status in STOP_SIGNALS or not find_root_failure([failure])
+            )
             if end.status and not (self._stop and by_signal):
                 self._own.append(failure)
                 self._session.log.post(failure)
@@ -141,7 +143,7 @@ class Supervisor:
             self._done = True
             self._session.log.post(Done(self._session.me))
 
-    def _describe_first_success(self) -> str:
+    def _describe_first_clean_exit(self) -> str:
         first = self._state.successes[0]
         return make_printable(f"On {self._state.machines[first.sender]}, {first.ending}")
 
@@ -155,10 +157,11 @@ class Supervisor:
         if time.monotonic() > self._remind_at:
             self._remind_at = math.inf
             print_message(
-                f"{self._describe_first_success()}, and others still run. If they wait for it, press Ctrl-C."
+                f"{self._describe_first_clean_exit()}, and others still run. "
+                "If they wait for it, press Ctrl-C."
             )
 
-    def _describe_loss(self) -> str:
+    def _describe_lost_machine(self) -> str:
         state, session = self._state, self._session
         lost = {key: why for key, why in state.gone.items() if key in state.machines and key != session.me}
         if reason := session.describe_lost_contact(self._offer.silence_seconds):
@@ -172,16 +175,20 @@ class Supervisor:
         state, session = self._state, self._session
 
         def cause_is_known() -> bool:
-            self._post_exits(workers)
-            return bool(find_cause(state.failures) or self._describe_loss() or self._signals.kill_requested)
+            self._announce_worker_exits(workers)
+            return bool(
+                find_root_failure(state.failures)
+                or self._describe_lost_machine()
+                or self._signals.kill_requested
+            )
 
-        wait_for(session, cause_is_known, _CAUSE_SECONDS)
+        poll_until(session, cause_is_known, _CAUSE_SECONDS)
         failures = state.failures or self._own
-        cause, loss = find_cause(failures), self._describe_loss()
+        cause, loss = find_root_failure(failures), self._describe_lost_machine()
         # A launcher that was killed takes its workers along, long before its silence reaches the limit.
         verdict = describe_failure(session, cause or failures[0]) if cause or not loss else loss
         if state.successes and not cause and not loss:
-            verdict += f"\n{self._describe_first_success()} while the others still needed it."
-        workers.signal(signal.SIGTERM)
-        wait_for(session, workers.have_ended, _TERMINATE_SECONDS)
+            verdict += f"\n{self._describe_first_clean_exit()} while the others still needed it."
+        workers.send_signal(signal.SIGTERM)
+        poll_until(session, workers.have_ended, _TERMINATE_SECONDS)
         return f"\nThe run has failed. {verdict}"

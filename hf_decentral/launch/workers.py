@@ -48,7 +48,7 @@ def _is_alive(process: psutil.Process) -> bool:
 
 
 @dataclass(frozen=True)
-class Exit:
+class ProcessExit:
     """How a process ended. A negative status is the signal that killed it."""
 
     process: str
@@ -62,7 +62,7 @@ class Exit:
         hint = ", which often means that memory ran out" if self.status == -signal.SIGKILL else ""
         return f"{self.process} was killed by signal {-self.status} ({signal.strsignal(-self.status)}){hint}"
 
-    def excerpt(self) -> str:
+    def get_output_excerpt(self) -> str:
         """Return the end of the process's output for an error report: its last traceback, or else its last
         lines.
 
@@ -89,7 +89,7 @@ class Workers:
     ) -> None:
         self._processes = processes
         self._signalled = False
-        self._exits: dict[int, Exit] = {}
+        self._exits: dict[int, ProcessExit] = {}
         self._temporary = tempfile.TemporaryDirectory(prefix="hf-decentral-", ignore_cleanup_errors=True)
         folder = self._folder = self._temporary.name
         self._lock = os.open(folder, os.O_RDONLY)
@@ -100,7 +100,7 @@ class Workers:
         worker = [python, "-I", "-S", guard.__file__, folder, python, "-u", "-m", *words]
         self._torchrun = start_child([*torchrun, *escape_for_torchrun(worker)], env=os.environ | variables)
 
-    def poll(self) -> list[Exit]:
+    def poll(self) -> list[ProcessExit]:
         """Return the exit records of the workers that have ended so far, in order, plus torchrun's if it
         ended early.
         """
@@ -108,16 +108,18 @@ class Workers:
         for rank in set(range(self._processes)) - self._exits.keys():
             with suppress(FileNotFoundError):
                 report = json.loads(Path(self._folder, f"{rank}.json").read_text())
-                self._exits[rank] = Exit(f"worker {report['rank']}", report["status"], report["output"])
+                self._exits[rank] = ProcessExit(
+                    f"worker {report['rank']}", report["status"], report["output"]
+                )
         if status is not None and len(self._exits) < self._processes:
-            return [*self._exits.values(), Exit("torchrun", status, "")]
+            return [*self._exits.values(), ProcessExit("torchrun", status, "")]
         return list(self._exits.values())
 
     def have_ended(self) -> bool:
         """Return whether no worker is left."""
         return len(self.poll()) >= self._processes or self._torchrun.returncode is not None
 
-    def signal(self, number: int) -> None:
+    def send_signal(self, number: int) -> None:
         """Send a signal to the workers. Calls after the first do nothing."""
         if not self._signalled:
             self._signalled = True

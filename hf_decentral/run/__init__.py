@@ -26,13 +26,13 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import no_traceback
-from hf_decentral.run.deferred import before_first_library
+from hf_decentral.run.deferred import call_before_first_library_import
 from hf_decentral.run.lookup import find_module, require_file
-from hf_decentral.run.methods import Method, wrap
+from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.startup import mark_running
 
 if TYPE_CHECKING:
-    from hf_decentral.run.patches import Patches
+    from hf_decentral.run.patches import ScriptPatches
 
 # The modules of transformers from which scripts import these names.
 _REPLACED_CLASSES = {
@@ -73,9 +73,9 @@ def _parse_leniently(original: Method, parser: argparse.ArgumentParser, *args: A
     """Parse a script's arguments like ``parse_args``, but accept unknown flags if all are hf_decentral's."""
     parsed, unknown = parser.parse_known_args(*args, **kwargs)
     if unknown:
-        from hf_decentral.run.flags import are_ours
+        from hf_decentral.run.flags import are_decentral_flags
 
-        if not are_ours(unknown):
+        if not are_decentral_flags(unknown):
             return original(parser, *args, **kwargs)  # reports them
     return parsed
 
@@ -97,21 +97,21 @@ def _apply_patches(
         return original(parser, *args, **kwargs)
 
     @cache
-    def patch() -> Patches:
-        from hf_decentral.run.flags import Flags
-        from hf_decentral.run.patches import Patches
+    def patch() -> ScriptPatches:
+        from hf_decentral.run.flags import ScriptFlags
+        from hf_decentral.run.patches import ScriptPatches
 
         exchange()
         with no_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
-            return Patches(Flags(options, script_args, parsers))
+            return ScriptPatches(ScriptFlags(options, script_args, parsers))
 
     mark_running()
-    wrap(argparse.ArgumentParser, "parse_known_args", record)
-    wrap(argparse.ArgumentParser, "parse_args", _parse_leniently)
+    wrap_method(argparse.ArgumentParser, "parse_known_args", record)
+    wrap_method(argparse.ArgumentParser, "parse_args", _parse_leniently)
     if folder is None:
         patch()
     else:
-        before_first_library(str(folder), patch)
+        call_before_first_library_import(str(folder), patch)
     try:
         yield
     except SystemExit as end:
@@ -125,19 +125,19 @@ def _apply_patches(
     patch().finish()
 
 
-def run_script(path: Path, words: Sequence[str], options: Mapping[str, str] | None = None) -> None:
-    """Run a script with these arguments in this process, as ``python PATH WORDS`` would.
+def run_script(path: Path, script_args: Sequence[str], options: Mapping[str, str] | None = None) -> None:
+    """Run a script with these arguments in this process, as ``python PATH ARGS`` would.
 
     Raises:
         LaunchError: there is no such file.
     """
     require_file(str(path))
-    with _apply_patches(options or {}, words, path.resolve().parent):
-        _execute_as_main(path, words)
+    with _apply_patches(options or {}, script_args, path.resolve().parent):
+        _execute_as_main(path, script_args)
 
 
-def _execute_as_main(path: Path, words: Sequence[str]) -> None:
-    sys.argv = [str(path), *words]
+def _execute_as_main(path: Path, script_args: Sequence[str]) -> None:
+    sys.argv = [str(path), *script_args]
     if not getattr(sys.flags, "safe_path", False):
         sys.path[0] = str(path.resolve().parent)
     # Python makes __file__ absolute and leaves sys.argv[0] as typed; runpy.run_path cannot do both.
@@ -149,15 +149,15 @@ def _execute_as_main(path: Path, words: Sequence[str]) -> None:
     exec(loader.source_to_code(loader.get_data(absolute), absolute), vars(script))
 
 
-def run_module(name: str, words: Sequence[str], options: Mapping[str, str] | None = None) -> None:
-    """Run a module with these arguments in this process, as ``python -m NAME WORDS`` would.
+def run_module(name: str, script_args: Sequence[str], options: Mapping[str, str] | None = None) -> None:
+    """Run a module with these arguments in this process, as ``python -m NAME ARGS`` would.
 
     Raises:
         LaunchError: there is no such module.
     """
     find_module(name)
-    with _apply_patches(options or {}, words, None):
-        sys.argv = [name, *words]
+    with _apply_patches(options or {}, script_args, None):
+        sys.argv = [name, *script_args]
         runpy.run_module(name, run_name="__main__", alter_sys=True)
 
 

@@ -29,8 +29,8 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.wrapping import choose_bucket_mb
-from hf_decentral.run.flags import Flags
-from hf_decentral.run.methods import Method, wrap
+from hf_decentral.run.flags import ScriptFlags
+from hf_decentral.run.methods import Method, wrap_method
 
 # These wrap models for a plugin or a benchmark, which choose the hook themselves.
 _MANAGED = ("accelerate.", "hf_decentral.")
@@ -50,7 +50,7 @@ def _warn_of_separate_disks() -> None:
         )
 
 
-class _HookSlot:
+class _ReplaceableCommHook:
     """A communication hook that can be replaced. DDP accepts only one, and a script may bring its own."""
 
     reduce: Callable[[Any], Any] | None = None
@@ -59,18 +59,20 @@ class _HookSlot:
         return {}  # DDP pickles its hooks, but its copy does not call them
 
 
-class PlainDDP:
+class DDPPatches:
     """Patches DistributedDataParallel so that a plain DDP script uses the configured gradient averaging, such
     as int4.
     """
 
-    def __init__(self, flags: Flags) -> None:
+    def __init__(self, flags: ScriptFlags) -> None:
         self._flags = flags
         self._run: tuple[AllReduceHandler, RunReport] | None = None
-        self._slots: MutableMapping[DistributedDataParallel, _HookSlot] = weakref.WeakKeyDictionary()
-        wrap(DistributedDataParallel, "__init__", self._init_ddp)
-        wrap(DistributedDataParallel, "register_comm_hook", self._register_comm_hook)
-        register_optimizer_step_pre_hook(self._before_step)
+        self._slots: MutableMapping[DistributedDataParallel, _ReplaceableCommHook] = (
+            weakref.WeakKeyDictionary()
+        )
+        wrap_method(DistributedDataParallel, "__init__", self._init_ddp)
+        wrap_method(DistributedDataParallel, "register_comm_hook", self._register_comm_hook)
+        register_optimizer_step_pre_hook(self._register_optimizer)
 
     @property
     def used(self) -> bool:
@@ -85,20 +87,20 @@ class PlainDDP:
             original(model, *args, **kwargs)
             return
         call = inspect.signature(original).bind(model, *args, **kwargs)
-        handler, report = self._run = self._run or self._begin_run()
+        handler, report = self._run = self._run or self._create_handler_and_report()
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
         if not sized:
             call.arguments["bucket_cap_mb"] = choose_bucket_mb(handler, call.arguments["module"])
         original(*call.args, **call.kwargs)
         report.start(model, model.device)
         if not handler.is_stock:
-            slot = _HookSlot()
+            slot = _ReplaceableCommHook()
             model.register_comm_hook(slot, comm_hook)
             self._slots[model] = slot
             handler.prepare_ddp(model)
         handler.prepare_model(model)
 
-    def _begin_run(self) -> tuple[AllReduceHandler, RunReport]:
+    def _create_handler_and_report(self) -> tuple[AllReduceHandler, RunReport]:
         """Check the settings, and create the gradient handler and run report that all the script's models
         share. Collective.
         """
@@ -134,7 +136,7 @@ class PlainDDP:
             slot.reduce = partial(hook, state)
 
     @_disable_dynamo
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _register_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if self._run is None:
             return
         handler = self._run[0]

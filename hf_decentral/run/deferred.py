@@ -15,7 +15,7 @@ from typing import Any
 _NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}  # scripts use dotenv to set their variables
 
 
-def before_first_library(folder: str, callback: Callable[[], object]) -> None:
+def call_before_first_library_import(folder: str, callback: Callable[[], object]) -> None:
     """Call ``callback`` once, just before the script's code imports an installed package.
 
     Not from a library's own import statement: transformers may need that library, which is half imported.

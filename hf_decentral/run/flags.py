@@ -15,7 +15,7 @@ NAMES = ("optim", *settings.NAMES)
 GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuon"}
 
 
-class Flags:
+class ScriptFlags:
     """Finds hf_decentral's flags, such as ``--topology``, on a script's command line and exports them as
     environment variables.
 
@@ -43,7 +43,7 @@ class Flags:
                 self._unclaimed[_to_setting_name(flag)] = value if equals else following
         self._export_to_environment()
 
-    def leave_to(self, parser: argparse.ArgumentParser) -> None:
+    def release_flags_declared_by(self, parser: argparse.ArgumentParser) -> None:
         """Stop treating as hf_decentral's any flag that the script's ``parser`` declares or accepts as an
         abbreviation.
         """
@@ -52,26 +52,26 @@ class Flags:
             if name in declared or (parser.allow_abbrev and any(d.startswith(name) for d in declared)):
                 del self._unclaimed[name]
 
-    def _leave_declared(self) -> None:
+    def _release_declared_flags(self) -> None:
         for parser in self._parsers:
-            self.leave_to(parser)
+            self.release_flags_declared_by(parser)
 
     def apply(self) -> dict[str, str]:
         """Take hf_decentral's flags that the script's parsers have not declared, export them, and return all
         flags in effect.
         """
-        self._leave_declared()
+        self._release_declared_flags()
         flags = self._unclaimed
-        if _one_is_clearly_ours(flags):
+        if _has_unambiguous_decentral_flag(flags):
             warn_once(f"The script does not declare {_format_flags(flags)}; hf_decentral takes it.")
             self.applied, self._unclaimed = flags | self.applied, {}
             self._export_to_environment()
-        self.warn_unclaimed()
+        self.warn_of_unused_flags()
         return self.applied
 
-    def warn_unclaimed(self) -> None:
+    def warn_of_unused_flags(self) -> None:
         """Warn about command-line flags that neither the script's parsers nor hf_decentral have taken."""
-        self._leave_declared()
+        self._release_declared_flags()
         if self._unclaimed:
             warn_once(
                 f"{_format_flags(self._unclaimed)} has no effect unless the script reads it. To pass it to "
@@ -83,17 +83,19 @@ class Flags:
             os.environ[f"DECENTRAL_{name.upper()}"] = self.applied[name]
 
 
-def are_ours(words: Sequence[str]) -> bool:
+def are_decentral_flags(words: Sequence[str]) -> bool:
     """Return whether these command-line arguments consist only of hf_decentral's flags and their values."""
     parts = [part for word in words for part in (word.split("=", 1) if word.startswith("--") else [word])]
     flags = dict(zip(parts[::2], parts[1::2], strict=False))
     known = len(parts) % 2 == 0 and all(
         flag.startswith("--") and _to_setting_name(flag) in NAMES for flag in flags
     )
-    return known and _one_is_clearly_ours({_to_setting_name(flag): value for flag, value in flags.items()})
+    return known and _has_unambiguous_decentral_flag(
+        {_to_setting_name(flag): value for flag, value in flags.items()}
+    )
 
 
-def _one_is_clearly_ours(flags: Mapping[str, str]) -> bool:
+def _has_unambiguous_decentral_flag(flags: Mapping[str, str]) -> bool:
     """Return whether any flag is unmistakably hf_decentral's, such as ``--topology``.
 
     A script may read a generic one, such as ``--order``, without argparse.

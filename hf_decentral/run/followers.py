@@ -24,7 +24,7 @@ Copy = list[tuple[Tensor, Tensor]]  # each tensor of a copy, with that of the mo
 _MAX_DISTANCE = 0.5  # relative; two independent initializations are 1.4 apart
 
 
-class Followers:
+class WeightCopyTracker:
     """Finds the copies of a model's weights that a script keeps, such as an EMA, and averages them over the
     workers.
     """
@@ -33,21 +33,23 @@ class Followers:
         # For each model: the checksums of its copies when they were last equal, by their container's id.
         self._known: weakref.WeakKeyDictionary[nn.Module, dict[int, list[int]]] = weakref.WeakKeyDictionary()
 
-    def knows(self, model: nn.Module) -> bool:
+    def has_searched(self, model: nn.Module) -> bool:
         """Return whether the search for copies of this model's weights, such as an EMA, has already run."""
         return model in self._known
 
-    def search(self, model: nn.Module, prepared: Sequence[nn.Module]) -> None:
+    def find_and_record_copies(self, model: nn.Module, prepared: Sequence[nn.Module]) -> None:
         """Find and record copies of a model's weights, such as an EMA: live objects with the same shapes and
         similar values.
 
         Tensors of the ``prepared`` models are not copies.
         """
         gc.collect()
-        copies = _find_copies(model, prepared)
-        self._known[model] = {key: _compute_checksums(copy) for key, copy in copies if _is_close(copy)}
+        copies = _find_weight_copies(model, prepared)
+        self._known[model] = {
+            key: _compute_checksums(copy) for key, copy in copies if _is_close_to_model_weights(copy)
+        }
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Discard the recorded weight copies (such as an EMA), so that the next step searches for them again.
 
         Call it after loading a checkpoint, which may have changed every copy.
@@ -62,10 +64,14 @@ class Followers:
         match.
         """
         known, changed = self._known.get(model, {}), {}
-        copies = dict(_find_copies(model, prepared)) if known else {}
+        copies = dict(_find_weight_copies(model, prepared)) if known else {}
         gone = known.keys() - copies.keys()  # the script may build a new list or dictionary in every update
         for key, copy in copies.items():
-            if _compute_checksums(copy) != known[key] if key in known else gone and _is_close(copy):
+            if (
+                _compute_checksums(copy) != known[key]
+                if key in known
+                else gone and _is_close_to_model_weights(copy)
+            ):
                 changed[copy[0][0].data_ptr()] = key, copy  # two containers may hold the same tensors
         lengths = transport.gather([len(copy) for _, copy in changed.values()])
         # A copy that only some workers update must not be mixed with stale ones, and several copies have no
@@ -83,15 +89,17 @@ class Followers:
         return True
 
 
-def _find_copies(model: nn.Module, prepared: Sequence[nn.Module]) -> Iterator[tuple[int, Copy]]:
+def _find_weight_copies(model: nn.Module, prepared: Sequence[nn.Module]) -> Iterator[tuple[int, Copy]]:
     """Yield the modules, lists and dictionaries that are shaped like a model's parameters or state."""
     model = getattr(model, "_orig_mod", model)  # of torch.compile
     model = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
-    taken = {p.data_ptr() for own in prepared for p in own.parameters() if _is_plain(p)}
+    taken = {p.data_ptr() for own in prepared for p in own.parameters() if _is_dense_non_view_tensor(p)}
     parameters = list(model.parameters())
     trained = [p for p in parameters if p.requires_grad]
     state = list(model.state_dict(keep_vars=True).values())
-    layouts = [layout for layout in (parameters, trained, state) if all(map(_is_plain, layout))]
+    layouts = [
+        layout for layout in (parameters, trained, state) if all(map(_is_dense_non_view_tensor, layout))
+    ]
     lengths, kinds = {len(layout) for layout in layouts}, (list, dict, OrderedDict)
     for item in gc.get_objects():
         if type(item) is type(model) and "_modules" in vars(item):
@@ -100,12 +108,14 @@ def _find_copies(model: nn.Module, prepared: Sequence[nn.Module]) -> Iterator[tu
             tensors = list(item.values() if isinstance(item, dict) else item)
         else:
             continue
-        copy = _pair_up(tensors, layouts) if all(map(_is_plain, tensors)) else []
+        copy = (
+            _pair_with_model_tensors(tensors, layouts) if all(map(_is_dense_non_view_tensor, tensors)) else []
+        )
         if copy and not any(tensor.data_ptr() in taken for tensor, _ in copy):
             yield id(item), copy
 
 
-def _pair_up(tensors: list[Tensor], layouts: list[list[Any]]) -> Copy:
+def _pair_with_model_tensors(tensors: list[Tensor], layouts: list[list[Any]]) -> Copy:
     for layout in layouts:
         if [t.shape for t in tensors] == [t.shape for t in layout]:
             pairs = zip(tensors, layout, strict=True)
@@ -113,7 +123,7 @@ def _pair_up(tensors: list[Tensor], layouts: list[list[Any]]) -> Copy:
     return []
 
 
-def _is_plain(item: Any) -> bool:
+def _is_dense_non_view_tensor(item: Any) -> bool:
     """Return whether an object is a dense tensor that is not a view. This excludes gossip's buffers, which
     are views.
     """
@@ -123,7 +133,7 @@ def _is_plain(item: Any) -> bool:
 
 
 @torch.no_grad()
-def _is_close(copy: Copy) -> bool:
+def _is_close_to_model_weights(copy: Copy) -> bool:
     distance = sum(float((tensor.to(own) - own).float().norm()) ** 2 for tensor, own in copy)
     return distance <= _MAX_DISTANCE**2 * sum(float(own.float().norm()) ** 2 for _, own in copy)
 

@@ -33,7 +33,7 @@ def find_module(name: str) -> ModuleSpec:
     try:
         spec = find_spec(top) if top else None
         for part in inner:
-            spec = spec and _find_inside(spec, part)
+            spec = spec and _find_submodule(spec, part)
     finally:
         del sys.path[0]
     if spec is None:
@@ -44,7 +44,7 @@ def find_module(name: str) -> ModuleSpec:
         )
     if spec.submodule_search_locations is None:
         return spec
-    if main := _find_inside(spec, "__main__"):
+    if main := _find_submodule(spec, "__main__"):
         return main
     raise LaunchError(
         f"{name!r} is a package without a __main__ module",
@@ -53,5 +53,5 @@ def find_module(name: str) -> ModuleSpec:
     )
 
 
-def _find_inside(package: ModuleSpec, name: str) -> ModuleSpec | None:
+def _find_submodule(package: ModuleSpec, name: str) -> ModuleSpec | None:
     return PathFinder.find_spec(name, list(package.submodule_search_locations or ()))

@@ -23,9 +23,9 @@ from torch import nn
 from hf_decentral.checkpoint.folder import MANIFEST
 from hf_decentral.log import warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.run.followers import Followers
-from hf_decentral.run.passes import Pass
-from hf_decentral.run.rendezvous import Rendezvous, call_site
+from hf_decentral.run.followers import WeightCopyTracker
+from hf_decentral.run.passes import LoaderIteration
+from hf_decentral.run.rendezvous import CallRendezvous, get_call_site_id
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
@@ -36,7 +36,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
     """Averages the replicas at the points where a script written for DDP expects them to be equal."""
 
     _attached = 0
-    _rendezvous: Rendezvous | None = None
+    _rendezvous: CallRendezvous | None = None
     _quiet_reads = False
     # Optimizer steps at which the replicas were last equal, last saved as their mean, and put in eval mode.
     _equal_at: int | None = 0
@@ -49,8 +49,8 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         processes call them.
         """
         super().attach(accelerator)
-        self._passes: list[Pass] = []
-        self._followers = Followers()
+        self._passes: list[LoaderIteration] = []
+        self._weight_copies = WeightCopyTracker()
         accelerator.load_state = partial(self._load_state, accelerator.load_state)
         accelerator.free_memory = partial(self._free_memory, accelerator.free_memory)
         if self.workers == 1:
@@ -58,7 +58,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         if self.axis is None:  # with FSDP these calls are collective in stock Accelerate too
             UnmodifiedLoopPlugin._attached += 1
             grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
-            self._rendezvous = Rendezvous(f"loop {self._attached}", grace)
+            self._rendezvous = CallRendezvous(f"loop {self._attached}", grace)
             self._rendezvous.watch(accelerator, self.handler)
             accelerator.save_state = partial(self._save_state, accelerator.save_state)
             # save_model calls this one.
@@ -77,40 +77,48 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         return sum(handle.step for handle in self.handles)
 
     @property
-    def _diverged(self) -> bool:
+    def _needs_averaging(self) -> bool:
         return bool(self.handles) and self.handles[0].workers > 1 and self._step != self._equal_at
 
-    def _all_arrive(self, name: str) -> bool:
+    def _do_all_processes_call(self, name: str) -> bool:
         if self._rendezvous is None:
             return True
-        return dist.is_initialized() and self._rendezvous.all_arrive(f"{name}/{call_site()}", self._step)
+        return dist.is_initialized() and self._rendezvous.do_all_processes_arrive(
+            f"{name}/{get_call_site_id()}", self._step
+        )
 
     def average_parameters(self) -> None:
         """Average the replicas, and record that they are equal. Collective."""
-        self._check_evaluation()
+        self._warn_if_evaluated_unaveraged()
         if self._rendezvous is not None:
-            self._rendezvous.note_collective()
+            self._rendezvous.record_collective()
         super().average_parameters()
-        self._average_followers()
+        self._average_weight_copies()
         self._equal_at, self._eval_at = self._step, None
 
-    def _models_with_followers(self) -> list[nn.Module]:
+    def _list_gossiping_models(self) -> list[nn.Module]:
         whole = self.workers > 1 and self.axis is None
         return list(filter(self.exchanges_parameters, self.accelerator._models)) if whole else []
 
-    def note_step(self) -> None:
+    def search_for_weight_copies(self) -> None:
         """Search for copies of the weights, such as an EMA, after a model's first optimizer step, before the
         script updates them.
         """
         for model in self.handler.models if self.handler.replicas_differ else ():
-            if not self._followers.knows(model) and self._step and model in self._models_with_followers():
+            if (
+                not self._weight_copies.has_searched(model)
+                and self._step
+                and model in self._list_gossiping_models()
+            ):
                 with self._suppress_read_warnings():
-                    self._followers.search(model, self.accelerator._models)
+                    self._weight_copies.find_and_record_copies(model, self.accelerator._models)
 
-    def _average_followers(self) -> None:
-        for model in self._models_with_followers():
+    def _average_weight_copies(self) -> None:
+        for model in self._list_gossiping_models():
             with self._suppress_read_warnings():
-                averaged = self._followers.average(model, self.accelerator._models, self.handles[0].transport)
+                averaged = self._weight_copies.average(
+                    model, self.accelerator._models, self.handles[0].transport
+                )
             if not averaged:
                 warn_once(
                     "The script's copy of the weights, such as an EMA, follows one worker's replica, not the "
@@ -118,31 +126,33 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
                     "copies as models to accelerator.prepare()."
                 )
 
-    def supersede(self) -> None:
+    def mark_superseded(self) -> None:
         """Record that the script has created another Accelerator; it may still train with this one."""
         self._superseded_at = self._step
 
-    def iterate(self, batches: Iterator[Any], others: Iterable[_Ref] = ()) -> Iterator[Any]:
+    def iterate_and_average(self, batches: Iterator[Any], others: Iterable[_Ref] = ()) -> Iterator[Any]:
         """Yield a prepared loader's batches, and average the replicas before an evaluation loop and after a
         training epoch.
 
         Args:
             others: the plugins of the script's other Accelerators, whose models may train on these batches.
         """
-        own = Pass.read_by(sys._getframe(1))
+        own = LoaderIteration.from_reader_frame(sys._getframe(1))
         refs = weakref.ref(self), *others  # an epoch must not keep the earlier models of a sweep alive
-        begun = list(self._begin_passes(own, refs))
+        begun = list(self._begin_loader_iteration(own, refs))
         try:
             yield from batches
             # All workers step together, so all get here.
             for ref, first_step in begun:
                 if (plugin := ref()) is not None:
-                    plugin._end_pass(own, first_step)
+                    plugin._average_if_epoch_ended(own, first_step)
         finally:
             for plugin in filter(None, (ref() for ref, _ in begun)):
                 plugin._passes.remove(own)
 
-    def _begin_passes(self, new: Pass, refs: Iterable[_Ref]) -> Iterator[tuple[_Ref, int]]:
+    def _begin_loader_iteration(
+        self, new: LoaderIteration, refs: Iterable[_Ref]
+    ) -> Iterator[tuple[_Ref, int]]:
         """Register a new DataLoader iteration with each live plugin, and yield the plugin's reference and
         step count.
 
@@ -153,39 +163,45 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
                 continue
             # Some workers may have collected a plugin that is no longer in use, and others not.
             in_use = plugin is self or plugin._step != plugin._superseded_at
-            if in_use and plugin._diverged and plugin._is_evaluating():
-                if plugin._all_arrive("evaluation"):
+            if in_use and plugin._needs_averaging and plugin._is_evaluating():
+                if plugin._do_all_processes_call("evaluation"):
                     plugin.average_parameters()
                 else:
-                    plugin._warn_of_replica("An evaluation that not all workers joined used")
+                    plugin._warn_of_unaveraged_weights("An evaluation that not all workers joined used")
             plugin._passes.append(new)
             yield ref, plugin._step
 
-    def _end_pass(self, ended: Pass, first_step: int) -> None:
-        if self._step != first_step and self._diverged and ended.ends_epoch(self._passes):
+    def _average_if_epoch_ended(self, ended: LoaderIteration, first_step: int) -> None:
+        if self._step != first_step and self._needs_averaging and ended.ends_epoch(self._passes):
             self.average_parameters()
 
     def _is_evaluating(self) -> bool:
         trained = filter(self.exchanges_parameters, self.accelerator._models)
         return not torch.is_grad_enabled() or any(not model.training for model in trained)
 
-    def note_eval(self, model: nn.Module) -> None:
+    def record_eval_call(self, model: nn.Module) -> None:
         """Record a call of ``model.eval()``, to warn later if the script evaluated without averaging the
         replicas.
         """
         if any(model is prepared for prepared in self.accelerator._models) and self.exchanges_parameters(
             model
         ):
-            self._check_evaluation()
-            self._eval_at = self._step if self._diverged else None
+            self._warn_if_evaluated_unaveraged()
+            self._eval_at = self._step if self._needs_averaging else None
 
-    def note_read(self, module: nn.Module) -> None:
+    def warn_if_reading_unaveraged(self, module: nn.Module) -> None:
         """Warn if the script takes the state of a trained module while the replicas differ."""
-        if self._quiet_reads or not self._diverged or all(map(self.handler.in_sync, self.handler.optimizers)):
+        if (
+            self._quiet_reads
+            or not self._needs_averaging
+            or all(map(self.handler.in_sync, self.handler.optimizers))
+        ):
             return
         if self.exchanges_parameters(module):
             self._quiet_reads = True  # once is enough
-            self._warn_of_replica("A state_dict(), save_pretrained(), torch.save() or copy of the model took")
+            self._warn_of_unaveraged_weights(
+                "A state_dict(), save_pretrained(), torch.save() or copy of the model took"
+            )
 
     @contextmanager
     def _suppress_read_warnings(self) -> Iterator[None]:
@@ -200,17 +216,19 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         finally:
             self._quiet_reads = before
 
-    def _check_evaluation(self) -> None:
+    def _warn_if_evaluated_unaveraged(self) -> None:
         if self._eval_at not in (None, self._step):
-            self._warn_of_replica("An evaluation without a prepared DataLoader used")
+            self._warn_of_unaveraged_weights("An evaluation without a prepared DataLoader used")
 
-    def check_end(self) -> None:
+    def warn_if_never_averaged(self) -> None:
         """Warn at the script's end if its final weights were never averaged over the workers."""
-        self._check_evaluation()
-        if self._diverged and (self._saved_at != self._step or self._eval_at == self._step):
-            self._warn_of_replica("What the script evaluated or saved by itself after the last step was")
+        self._warn_if_evaluated_unaveraged()
+        if self._needs_averaging and (self._saved_at != self._step or self._eval_at == self._step):
+            self._warn_of_unaveraged_weights(
+                "What the script evaluated or saved by itself after the last step was"
+            )
 
-    def _warn_of_replica(self, subject: str) -> None:
+    def _warn_of_unaveraged_weights(self, subject: str) -> None:
         warn_once(f"{subject} one worker's replica, not the mean of all workers. {_ADVICE}")
 
     def _free_memory(self, free: Callable[..., Any], *objects: Any) -> Any:
@@ -219,26 +237,28 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         return released
 
     def _get_state_dict(self, get: Callable[..., Any], model: nn.Module, unwrap: bool = True) -> Any:
-        if self._diverged and self.exchanges_parameters(model):
-            if self._all_arrive("weights"):
+        if self._needs_averaging and self.exchanges_parameters(model):
+            if self._do_all_processes_call("weights"):
                 self._saved_at = self._step
                 return get(model, unwrap, average=True)
-            self._warn_of_replica("A save_model() or get_state_dict() that not all workers joined took")
+            self._warn_of_unaveraged_weights(
+                "A save_model() or get_state_dict() that not all workers joined took"
+            )
         return get(model, unwrap, average=False)
 
     def _save_state(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self._all_arrive("state"):
+        if self._do_all_processes_call("state"):
             self._saved_at = self._step
-            self._average_followers()
+            self._average_weight_copies()
             return save(*args, **kwargs)
         if not all(map(self.handler.in_sync, self.handler.optimizers)):
             warn_once(
                 "Not all workers joined save_state(), so the checkpoint holds one worker's weights and "
                 "optimizer state, on that worker's disk only. Call it on all workers to resume exactly."
             )
-        return self._save_stock_state(*args, **kwargs)
+        return self._save_state_as_accelerate_does(*args, **kwargs)
 
-    def _save_stock_state(self, *args: Any, **kwargs: Any) -> Any:
+    def _save_state_as_accelerate_does(self, *args: Any, **kwargs: Any) -> Any:
         accelerator = self.accelerator
         with ExitStack() as stack:
             for name in ("get_state_dict", "wait_for_everyone"):  # ours are collective
@@ -251,5 +271,5 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
 
     def _load_state(self, load: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         load(input_dir, *args, **kwargs)
-        self._followers.forget()
+        self._weight_copies.clear()
         self._equal_at, self._saved_at, self._eval_at = None, self._step, None

@@ -9,7 +9,7 @@ from typing import Any
 Method = Callable[..., Any]
 
 
-def wrap(owner: type, name: str, wrapper: Method) -> None:
+def wrap_method(owner: type, name: str, wrapper: Method) -> None:
     """Replace the method ``name`` of the class ``owner`` by one that calls ``wrapper(original, self,
     ...)``.
     """

@@ -42,14 +42,14 @@ def convert_to_accumadam(optimizer: Optimizer, run: Settings) -> None:
     optimizer.defaults.update(window, fused=None)
     for group in groups if not optimizer.state else ():
         group.update(window, fused=None)
-    _accept_adam_state(optimizer)
-    optimizer.register_load_state_dict_post_hook(_accept_adam_state)
+    _convert_adam_state(optimizer)
+    optimizer.register_load_state_dict_post_hook(_convert_adam_state)
     if "step" in vars(optimizer):
-        _rebind_step(optimizer)
+        _rebind_scheduler_step_wrapper(optimizer)
     warn_once(f"The script's {name} trains as {type(optimizer).__name__}, with its own hyperparameters.")
 
 
-def _accept_adam_state(optimizer: Optimizer) -> None:
+def _convert_adam_state(optimizer: Optimizer) -> None:
     """Convert loaded Adam state to AccumAdam's format, with ``accum=1``, at which AccumAdam equals Adam."""
     for group in optimizer.param_groups:
         if "accum" not in group:
@@ -60,7 +60,7 @@ def _accept_adam_state(optimizer: Optimizer) -> None:
             state.update(accum_grad=torch.zeros_like(parameter), step=state["step"].cpu().long())
 
 
-def _rebind_step(optimizer: Optimizer) -> None:
+def _rebind_scheduler_step_wrapper(optimizer: Optimizer) -> None:
     """Make the LR scheduler's wrapper of ``optimizer.step`` call the converted class's ``step`` instead of
     Adam's.
     """

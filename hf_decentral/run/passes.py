@@ -10,7 +10,7 @@ from types import FrameType
 
 
 @dataclass(eq=False)
-class Pass:
+class LoaderIteration:
     """One iteration over a DataLoader, with the ``for`` statement of the script that drives it.
 
     Attributes:
@@ -21,15 +21,15 @@ class Pass:
     loop: tuple[int, int] | None
 
     @classmethod
-    def read_by(cls, reader: FrameType) -> Pass:
+    def from_reader_frame(cls, reader: FrameType) -> LoaderIteration:
         """Return a record of the DataLoader iteration that the stack frame ``reader`` is starting."""
         frame = reader
         while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:  # such as tqdm's
             frame = frame.f_back
-        in_loop = frame.f_code.co_code[_find_instruction(frame)] == dis.opmap["FOR_ITER"]
+        in_loop = frame.f_code.co_code[_find_current_opcode_offset(frame)] == dis.opmap["FOR_ITER"]
         return cls((id(reader), reader.f_lasti) if in_loop else None)
 
-    def ends_epoch(self, passes: Sequence[Pass]) -> bool:
+    def ends_epoch(self, passes: Sequence[LoaderIteration]) -> bool:
         """Return whether finishing this DataLoader iteration ends an epoch, given all unfinished ones, oldest
         first.
         """
@@ -38,7 +38,7 @@ class Pass:
         return all(outer.loop in (None, self.loop) for outer in passes[: passes.index(self)])
 
 
-def _find_instruction(frame: FrameType) -> int:
+def _find_current_opcode_offset(frame: FrameType) -> int:
     offset = frame.f_lasti
     while frame.f_code.co_code[offset] == dis.EXTENDED_ARG:  # the jump over a long loop body
         offset += 2

@@ -32,16 +32,16 @@ from hf_decentral.plugin import launch
 from hf_decentral.plugin.devices import use_cpu
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.report import finish_reports
-from hf_decentral.run.ddp import PlainDDP
-from hf_decentral.run.flags import Flags
+from hf_decentral.run.ddp import DDPPatches
+from hf_decentral.run.flags import ScriptFlags
 from hf_decentral.run.loop import UnmodifiedLoopPlugin
-from hf_decentral.run.methods import Method, wrap
+from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
 from hf_decentral.run.plain_loop import PlainLoop
 from hf_decentral.trainer.arguments import DecentralizedArguments
 
 
-class Patches:
+class ScriptPatches:
     """Patches Accelerate and DistributedDataParallel so that an unmodified script trains with the launch
     settings.
 
@@ -49,7 +49,7 @@ class Patches:
     so a script or Trainer that attaches its own keeps it.
     """
 
-    def __init__(self, flags: Flags) -> None:
+    def __init__(self, flags: ScriptFlags) -> None:
         self._flags = flags
         self._seen: weakref.WeakSet[Accelerator] = weakref.WeakSet()
         self._converting: MutableMapping[Accelerator, settings.Settings] = weakref.WeakKeyDictionary()
@@ -60,16 +60,16 @@ class Patches:
         self._trained_in: int | None = None  # a process id
         self._child_finished = mmap.mmap(-1, 1)  # a flag that forks share
         read_launch_settings()  # a bad launch file fails before the script loads its data
-        wrap(DecentralizedArguments, "__post_init__", self._init_training_args)
-        wrap(PartialState, "__init__", _init_state)
+        wrap_method(DecentralizedArguments, "__post_init__", self._init_training_args)
+        wrap_method(PartialState, "__init__", _init_partial_state)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
-            wrap(Accelerator, name, self._prepare)
+            wrap_method(Accelerator, name, self._attach_and_prepare)
         for loader in (DataLoaderShard, DataLoaderDispatcher):
-            wrap(loader, "__iter__", self._iterate_loader)
-        wrap(BaseProcess, "run", self._run_child)
-        self._ddp = PlainDDP(flags)
-        self._hub_variables = _hub_variables()
-        register_optimizer_step_post_hook(self._after_step)
+            wrap_method(loader, "__iter__", self._iterate_loader)
+        wrap_method(BaseProcess, "run", self._run_forked_process)
+        self._ddp = DDPPatches(flags)
+        self._hub_variables = _read_hub_variables()
+        register_optimizer_step_post_hook(self._track_optimizer_step)
 
     def finish(self) -> None:
         """Print the run report at the script's end; warn about unused settings and weights that were never
@@ -77,11 +77,11 @@ class Patches:
         """
         finish_reports()
         if not self._child_finished[0]:
-            self._check_used()
-        for plugin in self._live_plugins():
-            plugin.check_end()
+            self._warn_if_settings_unused()
+        for plugin in self._list_live_plugins():
+            plugin.warn_if_never_averaged()
 
-    def _run_child(self, original: Method, process: BaseProcess) -> None:
+    def _run_forked_process(self, original: Method, process: BaseProcess) -> None:
         """Run a forked process, and call :meth:`finish` in it if it trained.
 
         A forked worker, as of ``notebook_launcher``, never reaches the end of the script.
@@ -91,7 +91,7 @@ class Patches:
             self.finish()
             self._child_finished[0] = True
 
-    def _live_plugins(self) -> list[UnmodifiedLoopPlugin]:
+    def _list_live_plugins(self) -> list[UnmodifiedLoopPlugin]:
         return [plugin for ref in self._plugins if (plugin := ref()) is not None]
 
     def _init_training_args(self, original: Method, args: DecentralizedArguments) -> None:
@@ -101,16 +101,18 @@ class Patches:
         args.algorithm = args.algorithm or flags.get("algorithm")  # it selects the default optimizer
         original(args)
 
-    def _prepare(self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any) -> Any:
+    def _attach_and_prepare(
+        self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any
+    ) -> Any:
         trains = any(isinstance(item, nn.Module | Optimizer) for item in (*args, *kwargs.values()))
         if trains and accelerator not in self._seen:
             self._seen.add(accelerator)
             self._checked, self._trained_in = True, os.getpid()
-            self._check_variables()
+            self._warn_of_late_hub_variables()
             if hasattr(accelerator, _PLUGIN):
-                self._check_optim(self._flags.applied)
-                self._flags.warn_unclaimed()
-            elif self._attach(accelerator):
+                self._warn_if_optim_flag_unused(self._flags.applied)
+                self._flags.warn_of_unused_flags()
+            elif self._attach_plugin(accelerator):
                 # Attaching has replaced the method on this instance.
                 return getattr(accelerator, original.__name__)(*args, **kwargs)
         for item in (*args, *kwargs.values()) if accelerator in self._converting else ():
@@ -118,17 +120,17 @@ class Patches:
                 convert_to_accumadam(item, self._converting[accelerator])
         return original(accelerator, *args, **kwargs)
 
-    def _attach(self, accelerator: Accelerator) -> bool:
+    def _attach_plugin(self, accelerator: Accelerator) -> bool:
         flags = self._flags.apply()
         if list_handles() and not self._plugins and not self._has_training_args:
-            self._check_optim(flags)
+            self._warn_if_optim_flag_unused(flags)
             self._checked = False  # the script has called decentralize() itself
             return False
         plugin = UnmodifiedLoopPlugin()
         if converts := flags.get("optim", "").lower() in CONVERTIBLE:
             self._converting[accelerator] = plugin.settings
         else:
-            self._check_optim(flags)
+            self._warn_if_optim_flag_unused(flags)
             plugin.settings = default_to_all_reduce(plugin.settings)
         run = plugin.settings
         if run.lighthouse:
@@ -149,11 +151,11 @@ class Patches:
             warn_once("accum and horizon have no effect: the script builds its own optimizer.")
         plugin.attach(accelerator)
         if not self._plugins:
-            wrap(nn.Module, "eval", self._set_eval_mode)
+            wrap_method(nn.Module, "eval", self._set_eval_mode)
             for name in ("state_dict", "__getstate__"):
-                wrap(nn.Module, name, self._read_module_state)
-        for earlier in self._live_plugins():
-            earlier.supersede()
+                wrap_method(nn.Module, name, self._read_module_state)
+        for earlier in self._list_live_plugins():
+            earlier.mark_superseded()
         self._plugins.append(weakref.ref(plugin))  # a sweep must be able to free its earlier models
         self._latest = plugin
         return True
@@ -164,43 +166,45 @@ class Patches:
         if self._latest is None or threading.current_thread() is not threading.main_thread():
             return batches
         # skip_first_batches() returns a loader that no Accelerator lists.
-        owners = (p for p in self._live_plugins() if any(loader is own for own in p.accelerator._dataloaders))
+        owners = (
+            p for p in self._list_live_plugins() if any(loader is own for own in p.accelerator._dataloaders)
+        )
         owner = next(owners, self._latest)
-        return owner.iterate(batches, [ref for ref in self._plugins if ref() is not owner])
+        return owner.iterate_and_average(batches, [ref for ref in self._plugins if ref() is not owner])
 
     def _set_eval_mode(self, original: Method, model: nn.Module) -> Any:
-        for plugin in self._live_plugins():
-            plugin.note_eval(model)
+        for plugin in self._list_live_plugins():
+            plugin.record_eval_call(model)
         return original(model)
 
     def _read_module_state(self, original: Method, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if "destination" not in kwargs:  # state_dict() passes it to submodules
-            for plugin in self._live_plugins():
-                plugin.note_read(module)
+            for plugin in self._list_live_plugins():
+                plugin.warn_if_reading_unaveraged(module)
         return original(module, *args, **kwargs)
 
-    def _check_optim(self, flags: dict[str, str]) -> None:
+    def _warn_if_optim_flag_unused(self, flags: dict[str, str]) -> None:
         if "optim" in flags and not self._has_training_args:
             warn_once(
                 f"--optim {flags['optim']} has no effect: the script builds its own optimizer. Only "
                 "accumadam and accumadamw replace it, in an unmodified Accelerate loop."
             )
 
-    def _check_variables(self) -> None:
-        if late := sorted(name for name, _ in _hub_variables() - self._hub_variables):
+    def _warn_of_late_hub_variables(self) -> None:
+        if late := sorted(name for name, _ in _read_hub_variables() - self._hub_variables):
             warn_once(
                 f"The script set {', '.join(late)} after hf_decentral had imported transformers, which may "
                 "ignore that. Set it in the shell, or before the script's first import of a library."
             )
 
     @_disable_dynamo
-    def _after_step(self, *_: Any) -> None:
+    def _track_optimizer_step(self, *_: Any) -> None:
         self._trained_in = os.getpid()
-        for plugin in self._live_plugins():
-            plugin.note_step()
+        for plugin in self._list_live_plugins():
+            plugin.search_for_weight_copies()
         if self._checked:
             return
-        self._check_used()
+        self._warn_if_settings_unused()
         workers = int(os.environ.get("WORLD_SIZE") or 1)
         if workers > 1 and not dist.is_initialized():
             warn_once(
@@ -208,13 +212,13 @@ class Patches:
                 "each trains a model of its own."
             )
 
-    def _check_used(self) -> None:
+    def _warn_if_settings_unused(self) -> None:
         """Warn at the first optimizer step, or at the end, if no Accelerator has taken the settings."""
         if self._checked:
             return
         self._checked = True
-        self._check_optim(self._flags.applied)
-        self._flags.warn_unclaimed()
+        self._warn_if_optim_flag_unused(self._flags.applied)
+        self._flags.warn_of_unused_flags()
         named = {} if self._ddp.used else read_launch_settings()
         shown = [
             f"{name}={value} ({source})"
@@ -228,7 +232,7 @@ class Patches:
             )
 
 
-def _hub_variables() -> set[tuple[str, str]]:
+def _read_hub_variables() -> set[tuple[str, str]]:
     """Return the ``(name, value)`` pairs of the set ``HF_*`` variables that huggingface_hub and datasets read
     on import.
     """
@@ -246,7 +250,7 @@ def _refuse_plugin_checkpoint(models: list[nn.Module], folder: str) -> None:
         )
 
 
-def _init_state(original: Method, state: PartialState, cpu: bool = False, **kwargs: Any) -> None:
+def _init_partial_state(original: Method, state: PartialState, cpu: bool = False, **kwargs: Any) -> None:
     """Run ``PartialState.__init__``, in CPU mode if the workers are to train on CPUs.
 
     The choice is made this late because the script may set CUDA_VISIBLE_DEVICES first.

@@ -30,7 +30,7 @@ from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.report import RunReport, log_to_trackers
 from hf_decentral.run.loop import GRACE_SECONDS
-from hf_decentral.run.rendezvous import Rendezvous, call_site
+from hf_decentral.run.rendezvous import CallRendezvous, get_call_site_id
 
 Method = Callable[..., Any]
 _serial = count()
@@ -54,9 +54,9 @@ class PlainLoop:
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
         if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
-            self._rendezvous = Rendezvous(f"plain loop {next(_serial)}", grace)
+            self._rendezvous = CallRendezvous(f"plain loop {next(_serial)}", grace)
             self._rendezvous.watch(accelerator, self._handler)
-            accelerator.register_load_state_pre_hook(self._check_folder)
+            accelerator.register_load_state_pre_hook(self._check_same_checkpoint)
             names.append("save_state")
         for name in names:
             method = getattr(self, f"_{name}", self._prepare)
@@ -96,11 +96,13 @@ class PlainLoop:
         self._report.finish() if sys.exc_info()[0] is None else self._report.discard()
         end()
 
-    def _all_arrive(self, name: str) -> bool:
+    def _do_all_processes_call(self, name: str) -> bool:
         """Wait briefly for the other processes, and return whether all of them have reached the same call in
         the script.
         """
-        return dist.is_initialized() and self._rendezvous.all_arrive(f"{name}/{call_site()}", 0)
+        return dist.is_initialized() and self._rendezvous.do_all_processes_arrive(
+            f"{name}/{get_call_site_id()}", 0
+        )
 
     def _save_state(self, save: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Save a stock Accelerate checkpoint, with one writing process on each disk that the hosts do not
@@ -110,7 +112,7 @@ class PlainLoop:
         automatic = project.automatic_checkpoint_naming
         if self._report.hosts == 1 or not (automatic or output_dir is not None):
             return save(output_dir, *args, **kwargs)
-        if not self._all_arrive("save"):
+        if not self._do_all_processes_call("save"):
             warn_once(
                 "Not all workers joined save_state(), so it saves as stock Accelerate does. Without "
                 "a shared disk the other hosts cannot resume from that: call it on all workers, after "
@@ -133,9 +135,9 @@ class PlainLoop:
         finally:
             project.save_on_each_node = given
 
-    def _check_folder(self, models: list[nn.Module], folder: str) -> None:
+    def _check_same_checkpoint(self, models: list[nn.Module], folder: str) -> None:
         """Raise if hosts are about to load differently numbered checkpoints."""
-        if self._report.hosts > 1 and self._all_arrive("load"):
+        if self._report.hosts > 1 and self._do_all_processes_call("load"):
             name = Path(folder).name
             numbered_name = (
                 name if re.fullmatch(r"(checkpoint|step|epoch)[-_]?\d+", name) else "another folder"

@@ -24,7 +24,7 @@ from hf_decentral.engine.handler import SyncHandler
 _COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")
 
 
-class Rendezvous:
+class CallRendezvous:
     """Detects whether all processes make a call, such as ``save_state()``, or only some, without a deadlock.
 
     It waits until all have arrived, the last rank has gone past the call, or time is up.
@@ -50,74 +50,86 @@ class Rendezvous:
         A process that waits at a save can then tell that another has skipped it.
         """
         for name in _COLLECTIVES:
-            setattr(accelerator, name, partial(self._run_collective, getattr(accelerator, name)))
-        accelerator.backward = partial(self._run_backward, accelerator, accelerator.backward)
+            setattr(accelerator, name, partial(self._record_and_run_collective, getattr(accelerator, name)))
+        accelerator.backward = partial(self._record_and_run_backward, accelerator, accelerator.backward)
         join = accelerator.join_uneven_inputs
-        accelerator.join_uneven_inputs = lambda *args, **kwargs: self._joining(join(*args, **kwargs))
+        accelerator.join_uneven_inputs = lambda *args, **kwargs: self._track_uneven_inputs_join(
+            join(*args, **kwargs)
+        )
         if isinstance(handler, AllReduceHandler):
-            handler.on_forward = self._begin_pass
+            handler.on_forward = self._record_pass_start
 
-    def _run_collective(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self.note_collective()
+    def _record_and_run_collective(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.record_collective()
         return method(*args, **kwargs)
 
     @contextmanager
-    def _joining(self, join: AbstractContextManager[None]) -> Iterator[None]:
+    def _track_uneven_inputs_join(self, join: AbstractContextManager[None]) -> Iterator[None]:
         with join:
             yield
-        self.note_collective()  # the workers took different numbers of steps
+        self.record_collective()  # the workers took different numbers of steps
 
     @_disable_dynamo
-    def _run_backward(self, owner: Accelerator, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _record_and_run_backward(
+        self, owner: Accelerator, method: Callable[..., Any], *args: Any, **kwargs: Any
+    ) -> Any:
         for prepared in owner._optimizers:
             if prepared.optimizer not in self._optimizers:
                 self._optimizers.add(prepared.optimizer)
-                prepared.optimizer.register_step_post_hook(self._note_step)
-        self._begin_pass()
+                prepared.optimizer.register_step_post_hook(self._record_optimizer_step)
+        self._record_pass_start()
         return method(*args, **kwargs)
 
     @_disable_dynamo
-    def note_collective(self) -> None:
+    def record_collective(self) -> None:
         """Record that this process has reached another collective call, which advances its position in the
         script.
         """
-        self._move_to([self._position[0] + 1, 0])
+        self._publish_position([self._position[0] + 1, 0])
 
     @_disable_dynamo
-    def _note_step(self, *_: Any) -> None:
-        self._move_to([self._position[0], (self._position[1] | 1) + 1])
+    def _record_optimizer_step(self, *_: Any) -> None:
+        self._publish_position([self._position[0], (self._position[1] | 1) + 1])
 
-    def _begin_pass(self) -> None:
-        self._move_to([self._position[0], self._position[1] | 1])  # workers may differ in their passes
+    def _record_pass_start(self) -> None:
+        self._publish_position(
+            [self._position[0], self._position[1] | 1]
+        )  # workers may differ in their passes
 
-    def _move_to(self, position: list[int]) -> None:
+    def _publish_position(self, position: list[int]) -> None:
         # One process that went past a call settles it, so only one writes; the store sends no reply.
         if self._is_last and position != self._position:
             with suppress(RuntimeError):  # training does not need the store
                 self._store.set(f"{self._name}/position", json.dumps(position))
         self._position = position
 
-    def all_arrive(self, site: str, step: int) -> bool:
+    def do_all_processes_arrive(self, site: str, step: int) -> bool:
         """Return whether every process reaches this call site at this step within the grace period."""
         call = f"{self._name}/{site}/{step}"
         self._calls[call] += 1
         key, previous = f"{call}/{self._calls[call]}", self._previous.get(site)
         self._previous[site] = key
         # Wait only once at a site that some processes never reach.
-        deadline = time.monotonic() + (self._seconds if previous is None or self._complete(previous) else 0)
+        deadline = time.monotonic() + (
+            self._seconds if previous is None or self._have_all_arrived(previous) else 0
+        )
         self._store.add(key, 1)
-        while not self._complete(key) and not self._is_overtaken() and time.monotonic() < deadline:
+        while (
+            not self._have_all_arrived(key)
+            and not self._has_last_rank_skipped_call()
+            and time.monotonic() < deadline
+        ):
             time.sleep(0.01)
-        return self._store.compare_set(f"{key}/verdict", "", str(self._complete(key))) == b"True"
+        return self._store.compare_set(f"{key}/verdict", "", str(self._have_all_arrived(key))) == b"True"
 
-    def _complete(self, key: str) -> bool:
+    def _have_all_arrived(self, key: str) -> bool:
         return self._store.add(key, 0) == self._processes
 
-    def _is_overtaken(self) -> bool:
+    def _has_last_rank_skipped_call(self) -> bool:
         key = f"{self._name}/position"
         return self._store.check([key]) and json.loads(self._store.get(key)) > self._position
 
 
-def call_site() -> str:
+def get_call_site_id() -> str:
     """Identify the current call by the line numbers on the stack; file paths may differ between hosts."""
     return ".".join(str(line) for _, line in traceback.walk_stack(sys._getframe()))

@@ -16,9 +16,9 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 from hf_decentral import topology
 from hf_decentral.elastic import gossip
-from hf_decentral.elastic.gradient_mean import GradientMean, HostNote
+from hf_decentral.elastic.gradient_mean import GradientAverager, HostScalars
 from hf_decentral.elastic.group import Group
-from hf_decentral.elastic.staging import Staging
+from hf_decentral.elastic.staging import CudaStaging
 from hf_decentral.transport.background import BackgroundThread
 from tests import streams
 from tests.processes import run
@@ -26,7 +26,7 @@ from tests.processes import run
 CASES = ("plain", "bf16", "int4", "gossip")
 MUTANTS = {
     "the side stream does not wait for the gradients": "on_side_stream",
-    "gloo does not wait for the copy": "_wait",
+    "gloo does not wait for the copy": "_synchronize_side_stream",
 }
 
 
@@ -73,7 +73,7 @@ def exchange(group, case, gpu):
     """Return what two steps received; the note beside the gradients is a CPU tensor, and is left out."""
     torch.manual_seed(group.rank)
     model = nn.Linear(32, 32)
-    mean = GradientMean(group, dict(model.named_parameters()), case, fuse=False)
+    mean = GradientAverager(group, dict(model.named_parameters()), case, fuse=False)
     for _ in range(2):
         model.zero_grad()
         model(torch.randn(4, 32)).square().sum().backward()
@@ -81,10 +81,10 @@ def exchange(group, case, gpu):
             gpu.main_places.clear()
         if case == "gossip":
             own = model.weight.grad.flatten().clone()
-            result = gossip._exchange_weights(group, topology.build("ring", 2)(0), own, Staging(own)) + 0
+            result = gossip._exchange_weights(group, topology.build("ring", 2)(0), own, CudaStaging(own)) + 0
             continue
-        with patch.object(GradientMean, "_gather_used", lambda *_: iter(())):
-            for job in mean.finish(HostNote(0, 0, 0)):
+        with patch.object(GradientAverager, "_gather_scalars_and_grad_flags", lambda *_: iter(())):
+            for job in mean.finish(HostScalars(0, 0, 0)):
                 job()
         result = torch.cat(list(mean.means.values()))
     return result
@@ -102,8 +102,9 @@ def on_both_devices(rank):
         computed = {place for place in gpu.main_places if place.startswith("hf_decentral.")}
         seen[case] = torch.equal(found, expected), all(gpu.sent_from), gpu.races, gpu.early_frees, computed
     for name, method in MUTANTS.items():
-        mutant = lambda self: nullcontext() if method == "_wait" else torch.cuda.stream(self._stream)  # noqa: E731, B023
-        with inline_threads_on_a_gpu() as gpu, patch.object(Staging, method, mutant):
+        skips_wait = method == "_synchronize_side_stream"
+        mutant = lambda self: nullcontext() if skips_wait else torch.cuda.stream(self._stream)  # noqa: E731, B023
+        with inline_threads_on_a_gpu() as gpu, patch.object(CudaStaging, method, mutant):
             exchange(group, "int4", gpu)
         seen[name] = gpu.races
     return seen

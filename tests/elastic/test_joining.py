@@ -62,7 +62,7 @@ def _fail_to_join(host, store):
     """Return the host of a second launch."""
     plugin, model, optimizer, loader = host
     next(iter(plugin.batches(loader, STEPS)))
-    (membership := plugin.elastic._membership).withdraw()
+    (membership := plugin.elastic._membership).leave_and_invalidate_state()
     with socket.socket() as closed:  # as behind a firewall
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
@@ -78,7 +78,7 @@ def _fail_to_join(host, store):
         model.state_dict()
     host = prepared(Model(2), "allreduce")
     fill = Mock(side_effect=GroupBroken("connection reset"))
-    with patch.object(transfer._Receiver, "fill", fill), pytest.raises(LaunchError, match="3 times"):
+    with patch.object(transfer._ChunkReceiver, "fill", fill), pytest.raises(LaunchError, match="3 times"):
         train(host, store)
     assert 1 <= fill.call_count <= 2, "the failure of the slot's earlier launch counts too"
     store.set("forgive", "")
@@ -89,14 +89,18 @@ def _fail_to_join(host, store):
 
 def _join_and_fail_to_exchange(host, store):
     membership, fail = host[0].elastic._membership, Mock(side_effect=GroupBroken("no large packets"))
-    failing = patch.object(membership, "collective", lambda _: type(membership).collective(membership, fail))
+    failing = patch.object(
+        membership,
+        "run_collective_with_retry",
+        lambda _: type(membership).run_collective_with_retry(membership, fail),
+    )
     with failing, pytest.raises(LaunchError, match="no large packets"):
         train(host, store)
 
 
 def _stall_and_compile(host, store):
     plugin = host[0]
-    fill, stalls = transfer._Receiver.fill, []
+    fill, stalls = transfer._ChunkReceiver.fill, []
 
     def others():
         return [other for other in plugin.elastic._membership._monitor.hosts if other.slot != 2]
@@ -110,7 +114,7 @@ def _stall_and_compile(host, store):
 
     def compile_once(step):
         if not store.check(["end"]):
-            with plugin.elastic._membership.compiling():
+            with plugin.elastic._membership.extend_stall_deadline():
                 wait_until(lambda: sum(bool(other.request) and other.overdue for other in others()) == 2)
                 time.sleep(3.5)  # beyond this host's own deadline too
             store.set("deadline", "120")
@@ -118,7 +122,7 @@ def _stall_and_compile(host, store):
 
     store.set("deadline", "3")
     set_deadline(plugin, 3)
-    with patch.object(transfer._Receiver, "fill", stall_once):
+    with patch.object(transfer._ChunkReceiver, "fill", stall_once):
         assert train(host, store, compile_once) and stalls
 
 

@@ -16,7 +16,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.elastic import quorum
-from hf_decentral.elastic.configs import describe_configs
+from hf_decentral.elastic.configs import describe_model_configs
 from hf_decentral.engine.handler import SyncConfig
 from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.plugin.dealing import shard_dataset
@@ -29,7 +29,7 @@ STORES = [f"192.0.2.{slot}:1" for slot in range(3)]
 
 def host(slot, committed=(), request="r", **more):
     more = {"store": STORES[slot], "reached": dict.fromkeys(STORES, ""), **more}
-    return quorum.Status(f"host {slot}", slot, 3, committed=list(committed), request=request, **more)
+    return quorum.HostStatus(f"host {slot}", slot, 3, committed=list(committed), request=request, **more)
 
 
 def fresh(slot, **more):
@@ -69,13 +69,15 @@ GROUPS = {
 @pytest.mark.parametrize("case", GROUPS)
 def test_members_and_joiners_of_the_next_group(case):
     hosts, expected = GROUPS[case]
-    roster = quorum.next_roster(hosts)
-    assert expected == (roster and ([h.slot for h in roster.members], [h.slot for h in roster.joiners]))
+    plan = quorum.plan_next_group(hosts)
+    assert expected == (plan and ([h.slot for h in plan.members], [h.slot for h in plan.joiners]))
 
 
 def test_one_hosts_results_keep_all_from_starting_before_them():
     def refusal(step):
-        return quorum.refuse_start(quorum.next_roster([fresh(0), fresh(1, step=step), fresh(2, saved=30)]))
+        return quorum.find_overwrite_error(
+            quorum.plan_next_group([fresh(0), fresh(1, step=step), fresh(2, saved=30)])
+        )
 
     assert "step 20" in str(refusal(20)) and "slot 2" in str(refusal(20))
     assert refusal(30) is None
@@ -84,20 +86,20 @@ def test_one_hosts_results_keep_all_from_starting_before_them():
 @pytest.mark.parametrize(("loaded", "saved", "refused"), [(0, 30, True), (30, 30, False), (0, 6, False)])
 def test_a_newcomer_does_not_drop_a_checkpoint_that_is_ahead_of_the_run(loaded, saved, refused):
     hosts = [host(0, NEW, step=5), host(1, NEW, step=5), fresh(2, step=loaded, saved=saved)]
-    assert list(quorum.admit(hosts)[1]) == ["host 2"] * refused
+    assert list(quorum.admit_hosts(hosts)[1]) == ["host 2"] * refused
 
 
 def test_foreign_statuses_are_ignored():
     good = asdict(host(0, NEW))
     bad = [[], {}, good | {"step": "5"}, good | {"committed": ["x"]}, good | {"failed_joins": {"0": ""}}]
-    assert quorum.parse([None, "{", *map(json.dumps, [*bad, good])]) == [host(0, NEW)]
+    assert quorum.parse_statuses([None, "{", *map(json.dumps, [*bad, good])]) == [host(0, NEW)]
 
 
 def cut(hosts, *pairs):
     """Return the slots that are refused if these connections fail, each from a slot to a slot."""
     for source, target in pairs:
         hosts[source].reached[hosts[target].store] = "timed out"
-    return [int(name[-1]) for name in quorum.admit(hosts)[1]]
+    return [int(name[-1]) for name in quorum.admit_hosts(hosts)[1]]
 
 
 @pytest.mark.parametrize("pairs", [[(0, 2)], [(2, 1)], [(0, 2), (1, 2)]])
@@ -113,8 +115,8 @@ def test_at_the_start_only_the_host_that_is_cut_off_is_refused():
 
 
 def test_a_run_does_not_pause_for_an_untested_newcomer():
-    assert quorum.ready_newcomers([host(0, NEW), host(1, NEW, reached={}), fresh(2)]) == []
-    assert quorum.ready_newcomers([host(0, NEW), host(1, NEW), fresh(2)]) == [fresh(2)]
+    assert quorum.list_hosts_ready_to_join([host(0, NEW), host(1, NEW, reached={}), fresh(2)]) == []
+    assert quorum.list_hosts_ready_to_join([host(0, NEW), host(1, NEW), fresh(2)]) == [fresh(2)]
 
 
 @pytest.mark.parametrize("processes", [1, 2])
@@ -177,7 +179,7 @@ def test_hosts_compare_what_configurations_say_but_not_where_they_came_from(tmp_
             model.save_pretrained(folder)
             model = GPT2LMHeadModel.from_pretrained(folder)
         lora = LoraConfig(lora_alpha=alpha, target_modules=["c_fc", "c_attn"], fan_in_fan_out=True)
-        return describe_configs(nn.ModuleList([get_peft_model(model, lora)])).items()
+        return describe_model_configs(nn.ModuleList([get_peft_model(model, lora)])).items()
 
     assert described(folder=tmp_path) == described()
     assert described(4, 64) - described() == {("the model's n_head", "4"), ("the model's lora_alpha", "64")}
@@ -186,7 +188,7 @@ def test_hosts_compare_what_configurations_say_but_not_where_they_came_from(tmp_
 def test_prompt_learning_and_a_models_own_peft_config_are_described():
     model = GPT2LMHeadModel(GPT2Config(n_layer=1, n_embd=8, n_head=1, vocab_size=16))
     prompt = PromptEncoderConfig(task_type="CAUSAL_LM", num_virtual_tokens=2, encoder_dropout=0.5)
-    assert describe_configs(get_peft_model(model, prompt))["the model's encoder_dropout"] == "0.5"
+    assert describe_model_configs(get_peft_model(model, prompt))["the model's encoder_dropout"] == "0.5"
     wrapper = nn.Module()
     wrapper.peft_config = LoraConfig(lora_alpha=3)
-    assert describe_configs(wrapper)["the model's lora_alpha"] == "3"
+    assert describe_model_configs(wrapper)["the model's lora_alpha"] == "3"

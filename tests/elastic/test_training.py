@@ -18,7 +18,7 @@ from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.elastic.group import GroupBroken
-from hf_decentral.elastic.quorum import ready_newcomers
+from hf_decentral.elastic.quorum import list_hosts_ready_to_join
 from hf_decentral.errors import DecentralizedError, LeftBehind, ParameterError
 from tests.elastic import hosts
 
@@ -165,7 +165,7 @@ def test_gossip_keeps_the_mean_of_the_survivors_and_brings_them_together():
 
 def wait_for_newcomer(plugin):
     monitor = plugin.elastic._membership._monitor
-    while not ready_newcomers(monitor.hosts):
+    while not list_hosts_ready_to_join(monitor.hosts):
         time.sleep(0.05)
 
 

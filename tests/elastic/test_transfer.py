@@ -28,10 +28,10 @@ def small_chunks(monkeypatch):
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1024)
 
 
-def carry(donor, *joiners, bystanders=0, timeout=60, around=lambda rank, work: work()):
+def carry(donor, *joiners, num_idle=0, timeout=60, around=lambda rank, work: work()):
     """Return the bytes that the donor sent; raise a joiner's error before the donor's."""
     _store, address = open_store("127.0.0.1")
-    ranks, size = range(1, 1 + len(joiners)), 1 + len(joiners) + bystanders
+    ranks, size = range(1, 1 + len(joiners)), 1 + len(joiners) + num_idle
     groups = [Group(rank, size, 60) for rank in range(size)]
 
     def run(rank):
@@ -43,13 +43,13 @@ def carry(donor, *joiners, bystanders=0, timeout=60, around=lambda rank, work: w
         )
         try:
             if rank == 0:
-                around(rank, partial(transfer.send, channel, ranks, donor))
-                channel.tell_bystanders(done=True)
+                around(rank, partial(transfer.send_state, channel, ranks, donor))
+                channel.notify_idle_hosts(done=True)
             elif rank in ranks:
                 with joiners[rank - 1].joining():
-                    around(rank, partial(transfer.receive, channel, 0, joiners[rank - 1]))
+                    around(rank, partial(transfer.receive_state, channel, 0, joiners[rank - 1]))
             else:
-                channel.stand_by(0)
+                channel.wait_for_transfer_end(0)
             group.barrier()
         finally:
             group.close()
@@ -114,18 +114,27 @@ def test_any_layout_and_dtype_arrives_and_equal_weights_are_not_sent():
 
 def test_a_state_that_does_not_fit_changes_nothing():
     other, joiner = host_of(1, steps=1).state, host_of(steps=1)
-    before = joiner.state.digests()
-    weights, states = messages.decode(whole := joiner.state.outline([True])[0])
+    before = joiner.state.compute_weight_hashes()
+    weights, states = messages.decode(whole := joiner.state.split_structure_and_tensors([True])[0])
     huge = type(weights["0.weight"])(torch.Size([2**40]), torch.float32, True)
-    outlines = [other.outline([True] * 7)[0], other.outline([])[0], whole[:-4], pickle.dumps({})]
+    outlines = [
+        other.split_structure_and_tensors([True] * 7)[0],
+        other.split_structure_and_tensors([])[0],
+        whole[:-4],
+        pickle.dumps({}),
+    ]
     for outline in (*outlines, messages.encode([weights, states | {"scaler": huge}])):
         with pytest.raises(MismatchError, match="another host"):
             joiner.state.load(outline, None)
-    assert torch.equal(joiner.state.digests(), before) and joiner.optimizer.state and not joiner.state.mixed
+    assert (
+        torch.equal(joiner.state.compute_weight_hashes(), before)
+        and joiner.optimizer.state
+        and not joiner.state.mixed
+    )
 
 
 def test_half_a_state_is_neither_saved_nor_sent_until_a_whole_one_arrives(monkeypatch):
-    donor, joiner, fill = host_of(steps=3), host_of(), transfer._Receiver.fill
+    donor, joiner, fill = host_of(steps=3), host_of(), transfer._ChunkReceiver.fill
 
     def lose_the_last_weights(receiver, tensors, total):
         if tensors and tensors[0] is joiner.model[0].weight:
@@ -133,10 +142,14 @@ def test_half_a_state_is_neither_saved_nor_sent_until_a_whole_one_arrives(monkey
         fill(receiver, tensors, total)
 
     with monkeypatch.context() as patch:
-        patch.setattr(transfer._Receiver, "fill", lose_the_last_weights)
+        patch.setattr(transfer._ChunkReceiver, "fill", lose_the_last_weights)
         with pytest.raises(GroupBroken, match="connection reset"):
             carry(donor.state, joiner.state, timeout=10)
-    for use in (joiner.model.state_dict, joiner.optimizer.state_dict, partial(joiner.state.outline, [])):
+    for use in (
+        joiner.model.state_dict,
+        joiner.optimizer.state_dict,
+        partial(joiner.state.split_structure_and_tensors, []),
+    ):
         with pytest.raises(CheckpointError):
             use()
     carry(donor.state, joiner.state)
@@ -195,8 +208,8 @@ def test_the_deadline_counts_progress_also_for_bystanders(monkeypatch):
     )
     hashes = joiner.hash_weights
     monkeypatch.setattr(joiner, "hash_weights", lambda: (time.sleep(0.1) or own for own in hashes()))
-    carry(donor, joiner, bystanders=1, timeout=2)
-    assert torch.equal(donor.digests(), torch.tensor(list(hashes())))
+    carry(donor, joiner, num_idle=1, timeout=2)
+    assert torch.equal(donor.compute_weight_hashes(), torch.tensor(list(hashes())))
 
 
 def test_tensors_of_a_gpu_pass_through_a_few_pinned_buffers(monkeypatch):

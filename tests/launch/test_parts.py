@@ -24,8 +24,8 @@ from hf_decentral.launch.messages import Check, Failure, Link, Machine, Offer, P
 from hf_decentral.launch.options import Options
 from hf_decentral.launch.probe import STALLS
 from hf_decentral.launch.script import describe_program
-from hf_decentral.launch.supervisor import find_cause
-from hf_decentral.launch.workers import Exit
+from hf_decentral.launch.supervisor import find_root_failure
+from hf_decentral.launch.workers import ProcessExit
 
 PROGRAM = Program("train.py", "1234", ["--lr", "1"], {}, {"torch": "2.13.0"}, {})
 FIRST = Machine("a", "alpha", "/", "192.0.2.1", 40001, [], 8, 1, PROGRAM, 0)
@@ -34,7 +34,7 @@ OFFER = Offer("a", 2, False, {}, [], 40000, 60.0)
 
 
 def problems(other, offer=OFFER, first=FIRST, links=None):
-    found = checks.find_problems(offer, Check("a", "1", [first, other], ["a", "b"]), links or {})
+    found = checks.find_launch_errors(offer, Check("a", "1", [first, other], ["a", "b"]), links or {})
     return "\n".join(map(str, found))
 
 
@@ -148,10 +148,10 @@ def test_gpus_are_counted_with_stand_ins(monkeypatch):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 3)
     monkeypatch.setattr(torch.cuda, "get_device_name", ["A100", "A100", "T4"].__getitem__)
     gpus = devices.find_gpus()
-    assert (devices.count_processes(None, 3), devices.count_processes(None, 0)) == (3, 1)
+    assert (devices.choose_num_processes(None, 3), devices.choose_num_processes(None, 0)) == (3, 1)
     assert devices.describe_devices(replace(FIRST, gpus=gpus, processes=3)) == "2 x A100, 1 x T4"
     with pytest.raises(SettingsError, match="--processes 4 .* 3 GPUs"):
-        devices.count_processes(4, 3)
+        devices.choose_num_processes(4, 3)
     monkeypatch.setenv("ACCELERATE_USE_CPU", "true")
     assert devices.find_gpus() == []
 
@@ -226,11 +226,11 @@ def test_the_cause_is_preferred_to_its_consequences():
     output = (
         "50%|##\r60%|###\n[rank1]: Traceback (most recent call last):\n[rank1]:   x\n[rank1]: KeyError: 1\n"
     )
-    cause = Failure("b", "", Exit("worker 1", 1, output).excerpt())
+    cause = Failure("b", "", ProcessExit("worker 1", 1, output).get_output_excerpt())
     assert cause.output == "Traceback (most recent call last):\n  x\nKeyError: 1"
     consequence = Failure("a", "", "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer")
-    assert find_cause([consequence, cause]) is cause and find_cause([consequence]) is None
-    assert "memory" in Exit("worker 0", -9, "").describe()
+    assert find_root_failure([consequence, cause]) is cause and find_root_failure([consequence]) is None
+    assert "memory" in ProcessExit("worker 0", -9, "").describe()
 
 
 def test_an_error_is_shown_without_the_frames_that_run_the_script():
@@ -238,7 +238,7 @@ def test_an_error_is_shown_without_the_frames_that_run_the_script():
         '  File "<frozen runpy>", line 8\n  File "/lib/hf_decentral/run/__init__.py", line 9\n    exec()\n'
     )
     start, own = "Traceback (most recent call last):\n", '  File "train.py", line 1\n    x[1]\nKeyError: 1'
-    assert Exit("worker 0", 1, start + runner + own).excerpt() == start + own
+    assert ProcessExit("worker 0", 1, start + runner + own).get_output_excerpt() == start + own
 
 
 def test_one_machine_runs_on_a_terminal_with_all_its_cores(tmp_path):

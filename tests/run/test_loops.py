@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader
 
 from hf_decentral.run import loop as gossip_loop
 from hf_decentral.run import plain_loop
-from hf_decentral.run.flags import Flags
-from hf_decentral.run.patches import Patches
+from hf_decentral.run.flags import ScriptFlags
+from hf_decentral.run.patches import ScriptPatches
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.scripts.launches import environment
@@ -58,7 +58,11 @@ class Loop:
 def _patched(rank, options, scenarios, folder):
     # A save that waits for the grace period makes the launch time out.
     gossip_loop.GRACE_SECONDS = plain_loop.GRACE_SECONDS = 1000
-    patches, log, results = Patches(Flags(options | {"comm_timeout": "4000"}, [])), BufferingHandler(99), {}
+    patches, log, results = (
+        ScriptPatches(ScriptFlags(options | {"comm_timeout": "4000"}, [])),
+        BufferingHandler(99),
+        {},
+    )
     log.setLevel(logging.WARNING)
     logging.getLogger("hf_decentral").addHandler(log)
     for scenario in scenarios:

@@ -9,7 +9,7 @@ import torch
 
 from hf_decentral import AccumAdam, AccumAdamW
 from hf_decentral.config.settings import Settings
-from hf_decentral.run.flags import are_ours
+from hf_decentral.run.flags import are_decentral_flags
 from hf_decentral.run.optimizer import convert_to_accumadam
 from tests.scripts.launches import accelerate, environment
 
@@ -65,7 +65,7 @@ def test_another_optimizer_stays_with_a_warning(caplog):
     ],
 )
 def test_which_unknown_flags_a_script_is_spared(words, ours):
-    assert are_ours(words.split()) == ours
+    assert are_decentral_flags(words.split()) == ours
 
 
 LOOP = """

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.run.flags import Flags
+from hf_decentral.run.flags import ScriptFlags
 from tests.scripts.launches import accelerate, environment, torchrun
 from tests.warm import PYTHON
 
@@ -151,10 +151,10 @@ def test_flags_that_the_script_declares_stay_its_own(monkeypatch):
     monkeypatch.setattr(os, "environ", {})
     parser = argparse.ArgumentParser()
     parser.add_argument("--accum")
-    flags = Flags({}, ["--accum", "8", "--topology", "ring"])
-    flags.leave_to(parser)
+    flags = ScriptFlags({}, ["--accum", "8", "--topology", "ring"])
+    flags.release_flags_declared_by(parser)
     assert flags.apply() == {"topology": "ring"}
-    assert Flags({}, ["--order", "3"]).apply() == {}
+    assert ScriptFlags({}, ["--order", "3"]).apply() == {}
     assert os.environ == {"DECENTRAL_TOPOLOGY": "ring"}
     with pytest.raises(SettingsError, match="Did you mean '--topology'"):
-        Flags({"topolgy": "ring"}, [])
+        ScriptFlags({"topolgy": "ring"}, [])
