@@ -23,7 +23,7 @@ from hf_decentral._former.signatures import PATCHES
 _PACKAGE = "hf_decentral."
 
 
-def _list_children(module: str, table: dict[str, Any]) -> list[str]:
+def _list_moved_names_in(module: str, table: dict[str, Any]) -> list[str]:
     return [old.rpartition(".")[2] for old in table if old.rpartition(".")[0] == module]
 
 
@@ -32,8 +32,10 @@ def _warn_moved(old: str, homes: Sequence[str]) -> None:
         warnings.warn(f"{_PACKAGE}{old} moved to {', '.join(successors)}", FutureWarning, stacklevel=3)
 
 
-def _add_forwarding(module: ModuleType, homes: Sequence[ModuleType] = ()) -> None:
-    """Look up the names that a module lacks in the tables, then in ``homes``."""
+def _forward_moved_names(module: ModuleType, homes: Sequence[ModuleType] = ()) -> None:
+    """Give a module a ``__getattr__`` that finds names which have moved: first in the tables of moves, then
+    in ``homes``, the modules that replaced it.
+    """
     short, fallback = module.__name__.removeprefix(_PACKAGE), vars(module).get("__getattr__")
 
     def find(name: str) -> Any:
@@ -45,7 +47,10 @@ def _add_forwarding(module: ModuleType, homes: Sequence[ModuleType] = ()) -> Non
             return import_module(_PACKAGE + old)
         if name == "__all__" and homes:
             exported = (item for home in homes for item in getattr(home, name, dir(home)))
-            return [*(item for item in exported if not item.startswith("_")), *_list_children(short, NAMES)]
+            return [
+                *(item for item in exported if not item.startswith("_")),
+                *_list_moved_names_in(short, NAMES),
+            ]
         for home in homes:
             if not name.startswith("__") and hasattr(home, name):
                 return getattr(home, name)
@@ -54,21 +59,25 @@ def _add_forwarding(module: ModuleType, homes: Sequence[ModuleType] = ()) -> Non
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     vars(module)["__getattr__"] = find
-    if _list_children(short, MODULES):
+    if _list_moved_names_in(short, MODULES):
         vars(module).setdefault("__path__", [])  # only packages have submodules
 
 
-class _AliasLoader(Loader):
-    """Create a module that no longer has a file."""
+class _MovedModuleLoader(Loader):
+    """An import loader for a module that was moved: it creates a stand-in that forwards to the new
+    modules.
+    """
 
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__.removeprefix(_PACKAGE)
         _warn_moved(old, MODULES[old])
-        _add_forwarding(module, [import_module(_PACKAGE + home) for home in MODULES[old]])
+        _forward_moved_names(module, [import_module(_PACKAGE + home) for home in MODULES[old]])
 
 
-class _ExtendingLoader(Loader):
-    """Load an existing module as usual, then add its former names and signatures."""
+class _PatchingLoader(Loader):
+    """An import loader that loads a module as usual, then adds the names and signatures of earlier
+    releases.
+    """
 
     def __init__(self, loader: Loader) -> None:
         self._loader = loader
@@ -78,13 +87,15 @@ class _ExtendingLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        _add_forwarding(module)
+        _forward_moved_names(module)
         for patch in PATCHES.get(module.__name__.removeprefix(_PACKAGE), ()):
             patch(module)
 
 
-class _Finder(MetaPathFinder):
-    """Handle the modules that the tables mention, and no others."""
+class _LegacyImportFinder(MetaPathFinder):
+    """The import hook that keeps old imports working; it handles only modules that were moved or need
+    aliases.
+    """
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -93,18 +104,21 @@ class _Finder(MetaPathFinder):
             return None
         short = fullname.removeprefix(_PACKAGE)
         if short in MODULES:
-            return ModuleSpec(fullname, _AliasLoader())
+            return ModuleSpec(fullname, _MovedModuleLoader())
         if short in ("timing", "simulator"):
             import_module(f"{__name__}.timing_signatures")  # adds to PATCHES
-        if not (short in PATCHES or _list_children(short, MODULES | NAMES)):
+        if not (short in PATCHES or _list_moved_names_in(short, MODULES | NAMES)):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and spec.loader is not None:
-            spec.loader = _ExtendingLoader(spec.loader)
+            spec.loader = _PatchingLoader(spec.loader)
         return spec
 
 
 def install() -> None:
-    """Install the import hook, before any other module of the package is imported."""
+    """Install the import hook that keeps names of earlier releases working.
+
+    Call it before any other module of the package is imported.
+    """
     # Ahead of the path finder, to which a removed folder with a leftover __pycache__ is an empty package.
-    sys.meta_path.insert(0, _Finder())
+    sys.meta_path.insert(0, _LegacyImportFinder())

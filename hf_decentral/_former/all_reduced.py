@@ -26,32 +26,36 @@ class AllReduced:
         config = SyncConfig(dist.get_world_size() if dist.is_initialized() else 1, averaging)
         self._sync = AllReduceHandler(config) if begins is None else SwitchHandler(config, dict, begins)
 
-    def _with(self, **changes: Any) -> AllReduceHandler:
+    def _update_handler_config(self, **changes: Any) -> AllReduceHandler:
         self._sync.config = replace(self._sync.config, **changes)
         return self._sync
 
     @property
     def coded(self) -> list[QuantizedAllReduce]:
-        """The quantized All-Reduce of each model."""
+        """The quantized All-Reduce reducers, one for each prepared model."""
         return list(self._sync._reducers.values())
 
     def handler(self, own: Any, model: Any, hosts: Hosts, how: Mapping[str, Any]) -> Any:
         """Return the DDP keyword arguments with which an Accelerator should wrap the model."""
         hosts = hosts or tuple(range(self._sync.config.workers))
-        sync = self._with(hosts=hosts, bucket_mb=how["bucket_mb"], comm_timeout=how["comm_timeout"])
+        sync = self._update_handler_config(
+            hosts=hosts, bucket_mb=how["bucket_mb"], comm_timeout=how["comm_timeout"]
+        )
         return ddp_kwargs(sync, own, model)
 
     def reduce_shards(self, model: Any, hosts: Hosts, timeout: float, axis: Any) -> None:
-        """Quantize the gradients of a sharded model."""
+        """Make an FSDP model average its gradient shards across replicas with quantized All-Reduce."""
         hosts = hosts or tuple(range(axis.size()))
-        self._with(hosts=hosts, comm_timeout=timeout, mesh=axis).prepare_fsdp(model)
+        self._update_handler_config(hosts=hosts, comm_timeout=timeout, mesh=axis).prepare_fsdp(model)
 
     def travel_as(self, dtype: Any) -> None:
         """Set the dtype in which gradients are sent, for counting the sent bytes."""
         self._sync._wire_dtype = dtype or self._sync._wire_dtype
 
     def rounds(self, schedule: str, workers: int, hosts: Hosts) -> Topology:
-        """Return the topology that ends at the switch, if the schedule has one."""
+        """Return the gossip topology of ``schedule``; if the schedule switches to All-Reduce, gossip ends at
+        that step.
+        """
         first, begins = split_switch(schedule)
         return (
             build(first, workers, hosts)
@@ -71,4 +75,7 @@ class AllReduced:
 
     def sent_bytes(self, workers: int) -> float:
         """Return the bytes that this process has sent."""
-        return sum(coded.sent_bytes for coded in self.coded) or self._with(workers=workers).sent_bytes
+        return (
+            sum(coded.sent_bytes for coded in self.coded)
+            or self._update_handler_config(workers=workers).sent_bytes
+        )

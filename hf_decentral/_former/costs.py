@@ -55,19 +55,21 @@ class Wire:
 
 
 def reduce_scatter(workers: int, size: float, wire: Wire) -> float:
-    """Return the seconds of a ring reduce-scatter or all-gather: ``(q - 1) (L + P / (q B))``."""
+    """Return the seconds of a ring reduce-scatter or all-gather of ``size`` bytes: ``workers - 1`` sequential
+    exchanges of ``size / workers`` bytes each.
+    """
     return (workers - 1) * wire.both_ways(size / workers)
 
 
 def ring_all_reduce(workers: int, size: float, wire: Wire) -> float:
-    """Return the seconds of a ring All-Reduce: ``2 (q - 1) (L + P / (q B))``."""
+    """Return the seconds of a ring All-Reduce of ``size`` bytes: a reduce-scatter and an all-gather."""
     return 2 * reduce_scatter(workers, size, wire)
 
 
 def tree_all_reduce(workers: int, size: float, wire: Wire, pieces: int = 1) -> float:
-    """Return the seconds of a binary-tree All-Reduce: ``2 (d + s - 1) (L + P / (s B))``.
+    """Return the seconds of a binary-tree All-Reduce of ``size`` bytes, pipelined in ``pieces`` chunks.
 
-    The tree has depth ``d``, and the data is pipelined through it in ``s`` chunks (``pieces``).
+    This is ``2 (depth + pieces - 1)`` times the time to send one chunk.
     """
     if workers == 1:
         return 0.0
@@ -81,7 +83,9 @@ def hierarchical_exchange(per_host: int, size: float, inside: Wire, between: Wir
 
 
 def aer_rounds(per_host: int, size: float, inside: Wire, between: Wire) -> tuple[float, float]:
-    """Return the seconds of AER's two rounds: averaging over two hosts, and within one host."""
+    """Return the seconds of the two kinds of round in the Alternating Exponential Ring (AER) topology:
+    averaging over two hosts, and within one host.
+    """
     if per_host == 1:
         return between.both_ways(size), 0.0
     workers = 2 * per_host
@@ -94,8 +98,8 @@ def aer_rounds(per_host: int, size: float, inside: Wire, between: Wire) -> tuple
 def gossip_step(compute: float, exchanges: Sequence[float]) -> float:
     """Return the mean seconds of a gossip step whose exchange overlaps with compute.
 
-    This is ``mean_k max(c, T_k)`` over the rounds of a period, if all workers compute equally long and send
-    at the same time.
+    This is the mean of ``max(compute, exchange)`` over the topology's rounds, if all workers compute equally
+    long and send at the same time.
     """
     return math.fsum(max(compute, seconds) for seconds in exchanges) / len(exchanges)
 
@@ -104,16 +108,16 @@ def all_reduce_step(compute: float, backward: float, first: float, rest: float) 
     """Return the seconds of a DDP step with two buckets, if all workers compute equally long.
 
     The first bucket's All-Reduce (``first`` seconds) starts at the beginning of backward, and the second's
-    (``rest``) at its end: ``c + max(0, first - b) + rest``.
+    (``rest``) at its end: ``compute + max(0, first - backward) + rest``.
     """
     return compute + max(0.0, first - backward) + rest
 
 
 def expected_slowest(times: Distribution, workers: int) -> float:
-    """Return the expected step time of the slowest of ``q`` independent workers.
+    """Return the expected step time of the slowest of ``q = workers`` independent workers.
 
-    This is ``integral Q(u^(1/q)) du`` for the quantile function ``Q``. For a normal distribution and large
-    ``q`` it is about ``mean + sd sqrt(2 ln q)``.
+    This is ``integral Q(u^(1/q)) du`` for the quantile function ``Q`` of ``times``. For a normal distribution
+    and large ``q`` it is about ``mean + sd sqrt(2 ln q)``.
     """
     u = (np.arange(_POINTS) + 0.5) / _POINTS
     return float(times.quantile(u ** (1 / workers)).mean())

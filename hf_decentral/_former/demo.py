@@ -59,7 +59,9 @@ ROWS = (
 
 
 def command(run: str, steps: int, workers: int, seed: int, folder: Path) -> list[str]:
-    """Return the command of one worker, which logs to the folder's ``log.txt``."""
+    """Return the command line that starts one worker of a demo run, with its output appended to
+    ``log.txt``.
+    """
     flags = {
         **SHARED,
         **RUNS[run][1],

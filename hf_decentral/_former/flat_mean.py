@@ -10,9 +10,10 @@ from hf_decentral.engine.reduction import SimulatedAllReduce
 
 
 def mean_in_codes(code: str, gradients: Tensor, lost: Tensor) -> Tensor:
-    """Return the quantized mean ``[P]`` of gradients ``[W, P]``, and update their residuals ``lost``.
+    """Simulate a quantized All-Reduce of flat gradients ``[workers, P]``, and return their mean ``[P]``.
 
-    Shapes are unknown here, so the gradients count as one matrix with rows of 128.
+    ``code`` names the format, such as ``int4``; ``lost`` holds the error-feedback residuals and is updated in
+    place. Parameter shapes are unknown here, so the gradients count as one matrix with rows of 128.
     """
     workers, numbers = gradients.shape
     total = pad(gradients + lost, (0, -numbers % BLOCK)).view(workers, -1, BLOCK)

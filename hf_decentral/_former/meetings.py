@@ -90,7 +90,7 @@ class Meetings:
         self.steps = self.averages = 0
         self.sent_bytes = self.waited_seconds = 0.0
         self._group = dist.new_group(backend="gloo", timeout=self._deadline)
-        self._check_same_size()
+        self._check_same_size_and_dtype()
         self._notes = StatusNotes(self.worker, f"meetings/{next(_number)}")
         self._error: Exception | None = None
         self._ended = False
@@ -102,7 +102,7 @@ class Meetings:
         self._copy_from_model()
         for active in [i for i, near in enumerate(pairs) if self.worker in near]:
             thread = threading.Thread(
-                target=self._serve, args=(active,), name=f"hf_decentral meets {active}", daemon=True
+                target=self._serve_requests, args=(active,), name=f"hf_decentral meets {active}", daemon=True
             )
             self._servers[active] = thread
             thread.start()
@@ -124,9 +124,10 @@ class Meetings:
 
     @contextmanager
     def local_step(self) -> Iterator[None]:
-        """Load the averaged parameters for an optimizer step, and start the next average on exit.
+        """Return a context for one optimizer step: on entry it copies the latest averaged parameters into the
+        model, and on exit it starts the next pairwise average.
 
-        If the block raises, its changes to the parameters are not written to the buffer.
+        If the block raises, its changes to the parameters are not shared with other workers.
 
         Raises:
             PeerLost: a partner sent nothing within the deadline, or its connection broke.
@@ -147,7 +148,8 @@ class Meetings:
         self._start_average()
 
     def close(self) -> None:
-        """Stop averaging. A passive worker keeps answering until all its active neighbours have closed.
+        """Stop averaging. A worker that only answers requests keeps doing so until all its neighbours that
+        send them have closed too.
 
         Raises:
             PeerLost: one of them did not respond within the deadline, or its connection broke.
@@ -157,14 +159,16 @@ class Meetings:
         self._ended = True
         self._finish_average()
         for partner in self._partners:
-            self._capture_errors(partner, partial(self._send, _make_header(_GOODBYE), partner, _HEADER))
+            self._capture_errors(
+                partner, partial(self._send, _make_message_header(_GOODBYE), partner, _HEADER)
+            )
         self._raise_stored_error()
         self._wait_for_neighbours()
         with self._writing:
             self._copy_to_model()
 
     def _start_average(self) -> None:
-        """Start averaging with a random passive neighbour, in the background."""
+        """Start averaging parameters, in the background, with a random neighbour that accepts requests."""
         if self._partners:
             u = draw_uniform(self._seed, self.steps, self.worker, RandomStream.PARTNER)
             partner = self._partners[int(u * len(self._partners))]
@@ -184,49 +188,51 @@ class Meetings:
     def _request_average(self, partner: int) -> None:
         # No lock is needed: nothing else writes to an active worker's buffer until this returns.
         reply = dist.irecv(self._inbox, partner, group=self._group, tag=_REPLY)
-        self._send(_make_header(_MEET), partner, _HEADER)
+        self._send(_make_message_header(_MEET), partner, _HEADER)
         self._send(self._x, partner, _PAYLOAD)
-        _wait(reply, self._deadline)
+        _wait_for_work(reply, self._deadline)
         self._x.copy_(self._inbox)
         self.averages += 1
         self._notes._post(_PROGRESS, str(self.averages))
 
-    def _serve(self, active: int) -> None:
-        """Average with one active worker as often as it asks."""
-        self._capture_errors(active, lambda: self._answer_requests(active))
+    def _serve_requests(self, requester: int) -> None:
+        """Answer the averaging requests of worker ``requester`` until it closes; runs in a background
+        thread.
+        """
+        self._capture_errors(requester, lambda: self._answer_requests(requester))
 
-    def _answer_requests(self, active: int) -> None:
-        header = _make_header(_MEET)
+    def _answer_requests(self, requester: int) -> None:
+        header = _make_message_header(_MEET)
         while True:
-            _wait(dist.irecv(header, active, group=self._group, tag=_HEADER), _FOREVER)
+            _wait_for_work(dist.irecv(header, requester, group=self._group, tag=_HEADER), _FOREVER)
             if int(header) == _GOODBYE:
                 return
             with self._serving:
-                payload = dist.irecv(self._inbox, active, group=self._group, tag=_PAYLOAD)
-                _wait(payload, self._deadline)
+                payload = dist.irecv(self._inbox, requester, group=self._group, tag=_PAYLOAD)
+                _wait_for_work(payload, self._deadline)
                 with self._writing:
                     self._inbox.add_(self._x).mul_(0.5)
                     self._x.copy_(self._inbox)
-                self._send(self._inbox, active, _REPLY)
+                self._send(self._inbox, requester, _REPLY)
                 self.averages += 1
 
-    def _send(self, what: Tensor, to: int, tag: int) -> None:
-        _wait(dist.isend(what, to, group=self._group, tag=tag), self._deadline)
+    def _send(self, tensor: Tensor, to: int, tag: int) -> None:
+        _wait_for_work(dist.isend(tensor, to, group=self._group, tag=tag), self._deadline)
         if tag != _HEADER:
-            self.sent_bytes += what.numel() * what.element_size()
+            self.sent_bytes += tensor.numel() * tensor.element_size()
 
-    def _capture_errors(self, other: int, communicate: Callable[[], None]) -> None:
+    def _capture_errors(self, peer: int, communicate: Callable[[], None]) -> None:
         """Run ``communicate`` and store its error for the training thread; network errors become PeerLost."""
         began = time.perf_counter()
         try:
             communicate()
         except RuntimeError as error:
             waited = time.perf_counter() - began
-            self._error = self._make_peer_lost([other], waited, describe_cause(error))
+            self._error = self._make_peer_lost_error([peer], waited, describe_cause(error))
         except Exception as error:
             self._error = error
 
-    def _make_peer_lost(self, lost: list[int], waited: float, cause: str) -> Exception:
+    def _make_peer_lost_error(self, lost: list[int], waited: float, cause: str) -> Exception:
         return self._notes.explain(lost, self.averages, f"{cause}, after {waited:.0f} s")
 
     def _raise_stored_error(self) -> None:
@@ -234,7 +240,10 @@ class Meetings:
             raise self._error
 
     def _wait_for_neighbours(self) -> None:
-        """Wait until all active neighbours have closed. Time out only if none of them makes progress."""
+        """Wait until all neighbours that send averaging requests have closed.
+
+        Time out only if none of them makes progress.
+        """
         seen: list[int] = []
         began = since = time.perf_counter()
         while missing := [active for active, thread in self._servers.items() if thread.is_alive()]:
@@ -248,12 +257,17 @@ class Meetings:
             if progress != seen:
                 seen, since = progress, time.perf_counter()
             elif time.perf_counter() - since > self._deadline.total_seconds():
-                raise self._make_peer_lost(missing, time.perf_counter() - since, "no sign, and no goodbye")
+                raise self._make_peer_lost_error(
+                    missing, time.perf_counter() - since, "no sign, and no goodbye"
+                )
         self._raise_stored_error()
         self.waited_seconds += time.perf_counter() - began
 
-    def _check_same_size(self) -> None:
-        """Check that all workers have the same number of elements and the same dtype."""
+    def _check_same_size_and_dtype(self) -> None:
+        """Check that all workers' parameters have the same number of elements and the same dtype.
+
+        Collective.
+        """
         mine = f"{self._x.numel()} numbers of {str(self._x.dtype).removeprefix('torch.')}"
         check_same("the parameters", messages.gather(mine, self._group))
 
@@ -268,13 +282,13 @@ class Meetings:
             view.copy_(p)
 
 
-def _make_header(what: int) -> Tensor:
-    return torch.tensor([what])
+def _make_message_header(message_type: int) -> Tensor:
+    return torch.tensor([message_type])
 
 
-def _wait(work: dist.Work | None, longest: timedelta) -> None:
+def _wait_for_work(work: dist.Work | None, timeout: timedelta) -> None:
     if work is not None:  # None on ranks outside the group
-        work.wait(longest)
+        work.wait(timeout)
 
 
 def _make_flat_buffer(params: list[Tensor]) -> tuple[Tensor, list[Tensor]]:

@@ -25,8 +25,10 @@ PATCHES: dict[str, list[Callable[[ModuleType], None]]] = defaultdict(list)
 """The functions to apply to a module after its import, by module name."""
 
 
-def _patch(target: str, make: Function) -> None:
-    """Replace ``module:name`` or ``module:Class.name`` by ``make(its value or None)`` on import."""
+def _register_patch(target: str, make: Function) -> None:
+    """Schedule a patch for when its module is imported: ``target`` (``module:name`` or ``module:Class.name``)
+    is replaced by ``make(current value or None)``.
+    """
     home, _, path = target.partition(":")
     cls, _, name = path.rpartition(".")
 
@@ -37,14 +39,17 @@ def _patch(target: str, make: Function) -> None:
     PATCHES[home].append(apply)
 
 
-def _add_member(target: str, member: object) -> None:
-    _patch(target, lambda _: member)
+def _add_class_attribute(target: str, member: object) -> None:
+    _register_patch(target, lambda _: member)
 
 
 def _register_adapter(
     target: str, keywords: str, when: Predicate | None = None
 ) -> Callable[[Function], Function]:
-    """Route to the decorated adapter the calls that use a former keyword, or for which ``when`` holds."""
+    """Return a decorator that installs a backward-compatibility adapter on the function ``target``.
+
+    Calls that use one of the old ``keywords``, or that satisfy ``when``, go to the adapter.
+    """
     former = frozenset(keywords.split())
 
     def register(adapter: Function) -> Function:
@@ -58,18 +63,20 @@ def _register_adapter(
             vars(call).update(former_keywords=former, former_adapter=adapter)
             return call
 
-        _patch(target, wrap)
+        _register_patch(target, wrap)
         return adapter
 
     return register
 
 
 def _has_argument_at(position: int, kind: Any = object) -> Predicate:
-    """Recognize a released call by the type of a positional argument; ``self`` is at 0."""
+    """Return a predicate that tests whether a call's positional argument at ``position`` (``self`` is 0) has
+    the type ``kind``, to detect calls with an old signature.
+    """
     return lambda args, _: len(args) > position and isinstance(args[position], kind)
 
 
-def _rename_arguments(target: str, **new: str) -> None:
+def _accept_old_argument_names(target: str, **new: str) -> None:
     @_register_adapter(target, " ".join(new))
     def adapter(current: Function, *args: Any, **kwargs: Any) -> Any:
         renamed = {new[old]: kwargs.pop(old) for old in new if old in kwargs}
@@ -77,23 +84,29 @@ def _rename_arguments(target: str, **new: str) -> None:
 
 
 def _declare_former_keywords(target: str, keywords: str) -> None:
-    """Record former keywords that a function accepts itself, because it runs in every step."""
+    """Record that the function ``target`` handles these old keyword arguments itself.
+
+    It runs in every step, so it is not wrapped in an adapter.
+    """
 
     def mark(current: Function) -> Function:
         vars(current).update(former_keywords=frozenset(keywords.split()))
         return current
 
-    _patch(target, mark)
+    _register_patch(target, mark)
 
 
-def _rename_fields(cls: str, **new: str) -> None:
-    _rename_arguments(f"{cls}.__init__", **new)
+def _accept_old_field_names(cls: str, **new: str) -> None:
+    _accept_old_argument_names(f"{cls}.__init__", **new)
     for old, name in new.items():
-        _add_member(f"{cls}.{old}", property(attrgetter(name)))
+        _add_class_attribute(f"{cls}.{old}", property(attrgetter(name)))
 
 
 def _add_alias(home: str, old: str, new: str) -> None:
-    """Make ``old`` another name of ``new``. A method's alias also reaches a subclass's override."""
+    """Keep ``old`` as an alias of the renamed function, class or method ``new``.
+
+    A method's alias calls a subclass's override, if there is one.
+    """
     name, _, cls = home.partition(":")
 
     def apply(module: ModuleType) -> None:
@@ -112,20 +125,24 @@ for _home, _names in RENAMED.items():
 
 # ---- training ----
 
-_add_member("engine.handle:Gossip.settle", lambda self, lanes=None: self.finish())
-_add_member("engine.handle:Gossip.flats", lambda self: [bucket.values() for bucket in self.buckets()])
-_add_member(
+_add_class_attribute("engine.handle:Gossip.settle", lambda self, lanes=None: self.finish())
+_add_class_attribute(
+    "engine.handle:Gossip.flats", lambda self: [bucket.values() for bucket in self.buckets()]
+)
+_add_class_attribute(
     "engine.handle:Gossip.attach",
     lambda self, model, guard: import_module("hf_decentral.engine.hooks").install_hooks(self, model, guard),
 )
-_add_member("plugin.plugin:DecentralizedPlugin.owed", lambda self: self.handler.state_dict())
-_add_member("plugin.plugin:DecentralizedPlugin.owe", lambda self, owed: self.handler.load_state_dict(owed))
+_add_class_attribute("plugin.plugin:DecentralizedPlugin.owed", lambda self: self.handler.state_dict())
+_add_class_attribute(
+    "plugin.plugin:DecentralizedPlugin.owe", lambda self, owed: self.handler.load_state_dict(owed)
+)
 _declare_former_keywords("transport.memory:Memory.start", "lane")
 _declare_former_keywords("transport.processes:Processes.start", "lane")
 
 
 @_register_adapter("engine.attach:decentralize", "early")
-def _adapt_decentralize(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
+def _drop_early_argument(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
     if early:
         warnings.warn("early=True has no effect: the update runs in step()", FutureWarning, stacklevel=3)
     return current(*args, **kwargs)
@@ -134,24 +151,26 @@ def _adapt_decentralize(current: Function, *args: Any, early: bool, **kwargs: An
 @_register_adapter(
     "errors:DecentralizedError.__init__", "", lambda args, kwargs: len(args) < 3 and not kwargs
 )
-def _adapt_error(init: Function, self: Exception, *text: object) -> None:
+def _adapt_error_init(init: Function, self: Exception, *text: object) -> None:
     self.args = text
 
 
 @_register_adapter("errors:PeerLost.__init__", "text", lambda args, kwargs: len(args) + len(kwargs) == 4)
-def _adapt_peer_lost(init: Function, self: Any, text: str, workers: tuple[int, ...], round: int) -> None:
+def _adapt_peer_lost_init(init: Function, self: Any, text: str, workers: tuple[int, ...], round: int) -> None:
     self.args, self.workers, self.round = (text,), workers, round
 
 
 # ---- custom averaging methods, codecs and topologies ----
 
 
-def _takes_sent(land: Function | None) -> bool:
+def _has_legacy_land_signature(land: Function | None) -> bool:
     return land is not None and sum(p.default is p.empty for p in signature(land).parameters.values()) == 4
 
 
-def _keep_sent_copy(exchange: Function, land: Function) -> tuple[Function, Function]:
-    """Keep a copy of what each bucket sent, for ``land(x, arrived, sent, state)``."""
+def _adapt_legacy_land_callback(exchange: Function, land: Function) -> tuple[Function, Function]:
+    """Adapt an averaging method to the old callback signature ``land(x, arrived, sent, state)``: return
+    ``exchange`` and ``land`` wrapped so that a copy of the sent parameters is passed as ``sent``.
+    """
     sent = {}
 
     def begin(x: Any, round: Any, state: Any) -> Any:
@@ -164,9 +183,11 @@ def _keep_sent_copy(exchange: Function, land: Function) -> tuple[Function, Funct
 @_register_adapter(
     "averaging.base:Averaging.__init__",
     "orders whole mutual push check_topology check_optimizer",
-    lambda args, kwargs: _has_argument_at(3, bool)(args, kwargs) or _takes_sent(kwargs.get("land")),
+    lambda args, kwargs: (
+        _has_argument_at(3, bool)(args, kwargs) or _has_legacy_land_signature(kwargs.get("land"))
+    ),
 )
-def _adapt_averaging(
+def _adapt_averaging_init(
     init: Function, self: Any, exchange: Function, prepare: Any = None, background: bool = False,
     repeats: bool = False, gradient: Any = None, measure: Any = None, land: Any = None, message: Any = None,
     orders: Sequence[str] = ("awc", "atc", "cta"), whole: bool = False, mutual: bool = False,
@@ -183,8 +204,8 @@ def _adapt_averaging(
 
     checks = (whole and base.mean_of_all, mutual and base.check_symmetric_rounds, newer.pop("check", None))
     check = base.needs(base.orders(*orders), custom_checks, *filter(None, checks), push=push)
-    if _takes_sent(land):
-        exchange, land = _keep_sent_copy(exchange, land)
+    if _has_legacy_land_signature(land):
+        exchange, land = _adapt_legacy_land_callback(exchange, land)
     init(
         self, exchange, prepare, check=check, background=background, repeats=repeats, gradient=gradient,
         measure=measure, land=land, message=message, informed=informed, single=single, joins=joins,
@@ -192,21 +213,24 @@ def _adapt_averaging(
     )  # fmt: skip
 
 
-def _cast_defaults(defaults: Sequence[Any], whole: Sequence[bool]) -> tuple[Any, ...]:
-    """Convert defaults to int or float by ``whole``, since today a default's type says which is allowed."""
-    kinds = {position: int for position, integer in enumerate(whole) if integer}
+def _cast_numeric_defaults(defaults: Sequence[Any], is_integer: Sequence[bool]) -> tuple[Any, ...]:
+    """Convert each numeric default to int if its entry in ``is_integer`` is true, else to float.
+
+    Earlier releases passed such flags; now a default's type says which numbers are allowed.
+    """
+    kinds = {position: int for position, integer in enumerate(is_integer) if integer}
     return tuple(kinds.get(k, float)(x) if isinstance(x, int | float) else x for k, x in enumerate(defaults))
 
 
 @_register_adapter("names:Row.__init__", "make whole", _has_argument_at(4))
-def _adapt_averaging_entry(
+def _adapt_averaging_entry_init(
     init: Function, self: Any, make: Function, summary: str, defaults: Any = (), whole: Any = ()
 ) -> None:
-    init(self, make, summary, _cast_defaults(defaults, whole))
+    init(self, make, summary, _cast_numeric_defaults(defaults, whole))
 
 
 @_register_adapter("codecs:Row.__init__", "make whole", _has_argument_at(2, Callable))
-def _adapt_codec_row(
+def _adapt_codec_entry_init(
     init: Function,
     self: Any,
     make: Function,
@@ -214,35 +238,35 @@ def _adapt_codec_row(
     defaults: Any = (),
     whole: Any = (),
 ) -> None:
-    init(self, lambda *numbers: make(False, *numbers), "", _cast_defaults(defaults, whole), gamma)
+    init(self, lambda *numbers: make(False, *numbers), "", _cast_numeric_defaults(defaults, whole), gamma)
 
 
 @_register_adapter("codecs.base:Codec.__init__", "spreads", _has_argument_at(1))
-def _adapt_codec(init: Function, self: Any, spreads: bool = False) -> None:
+def _adapt_codec_init(init: Function, self: Any, spreads: bool = False) -> None:
     init(self)
     self.spreads = spreads
 
 
 @_register_adapter("codecs.blockwise:Blockwise.__init__", "spreads", _has_argument_at(2, bool))
-def _adapt_blockwise(init: Function, self: Any, bits: int, spreads: bool = False) -> None:
+def _adapt_blockwise_codec_init(init: Function, self: Any, bits: int, spreads: bool = False) -> None:
     init(self, bits)
     self.spreads = spreads
 
 
 @_register_adapter("codecs.half:Half.__init__", "spreads", _has_argument_at(2, bool))
-def _adapt_half(init: Function, self: Any, dtype: Any, spreads: bool = False) -> None:
+def _adapt_half_codec_init(init: Function, self: Any, dtype: Any, spreads: bool = False) -> None:
     init(self, dtype)
     self.spreads = spreads
 
 
-_add_member(
+_add_class_attribute(
     "codecs.modulo:Modulo.add_difference_",
     lambda self, out, code, own, weight, row: self.against(own, row).add_(out, code, weight),
 )
 
 
 @_register_adapter("topology:Entry.__init__", "make", _has_argument_at(3, bool))
-def _adapt_topology_entry(
+def _adapt_topology_entry_init(
     init: Function, self: Any, make: Function, summary: str, exact: bool = False,
     serves: Function = lambda _: True, defaults: Any = (), drawn: bool = False,
 ) -> None:  # fmt: skip
@@ -250,7 +274,7 @@ def _adapt_topology_entry(
 
 
 @_register_adapter("topology.base:Topology.__init__", "", _has_argument_at(6, tuple | None))
-def _adapt_topology(
+def _adapt_topology_init(
     init: Function, self: Any, name: str, workers: int, period: int | None, at: Function, phases: Any = (),
     hosts: Any = None, least: float = 0.0, push: bool = False,
 ) -> None:  # fmt: skip

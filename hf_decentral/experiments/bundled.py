@@ -22,7 +22,8 @@ _ESSENTIAL = (
 
 
 def copy_bundled_files(folder: Path, everything: bool, force: bool) -> dict[str, list[str]]:
-    """Copy the files, and return their names under the keys ``copied``, ``unchanged`` and ``kept``.
+    """Copy the scripts, recipes and launch files that ship with the package into ``folder``, and return their
+    names under the keys ``copied``, ``unchanged`` and ``kept``.
 
     Args:
         everything: also copy the research scripts and the other examples.
@@ -53,7 +54,10 @@ def _copy_file(source: Path, target: Path, force: bool) -> str:
 
 
 def _find_bundled_files() -> dict[str, Path]:
-    """Return the files by relative name. A wheel has them inside the package, a clone beside it."""
+    """Return the paths of the bundled scripts, recipes and launch files, by relative name.
+
+    A wheel has them inside the package, a clone beside it.
+    """
     files = {}
     for name in _FOLDERS:
         root = next((path for path in (_PACKAGE / f"_{name}", _PACKAGE.parent / name) if path.is_dir()), None)

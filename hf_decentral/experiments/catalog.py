@@ -19,7 +19,7 @@ Flags = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
-class Variant:
+class TrainingVariant:
     """One training method of a comparison. By default All-Reduce uses Adam, and gossip AccumAdam.
 
     Attributes:
@@ -34,29 +34,31 @@ class Variant:
 
     @property
     def trains(self) -> bool:
-        """False if the model is only evaluated, which needs one seed."""
+        """Whether this variant trains the model; if not, it only evaluates it, and one seed is enough."""
         return not self.flags.get("eval_only")
 
 
 VARIANTS = {
-    "allreduce": Variant("All-Reduce", "allreduce"),
-    "allreduce+bf16": Variant("DDP bf16 hook", "allreduce", "bf16"),
-    **{f"allreduce+{name}": Variant(describe_format(name), "allreduce", name) for name in QUANTIZED},
-    "gossip+int4": Variant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
-    "dadam": Variant("{optim} on aer", "aer", flags={"optim": "adamw"}),
-    "untouched": Variant("untouched", "allreduce", flags={"eval_only": True}),
+    "allreduce": TrainingVariant("All-Reduce", "allreduce"),
+    "allreduce+bf16": TrainingVariant("DDP bf16 hook", "allreduce", "bf16"),
+    **{f"allreduce+{name}": TrainingVariant(describe_format(name), "allreduce", name) for name in QUANTIZED},
+    "gossip+int4": TrainingVariant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
+    "dadam": TrainingVariant("{optim} on aer", "aer", flags={"optim": "adamw"}),
+    "untouched": TrainingVariant("untouched", "allreduce", flags={"eval_only": True}),
 }
 
 
-def get_variant(name: str) -> Variant:
-    """Return the variant of this name, from the table or parsed as ``TOPOLOGY[+AVERAGING]``."""
+def get_variant(name: str) -> TrainingVariant:
+    """Return the training variant with this name: an entry of ``VARIANTS``, or else one parsed from
+    ``TOPOLOGY[+AVERAGING]``.
+    """
     topology, _, averaging = name.partition("+")
     label = f"All-Reduce, {averaging}" if topology == "allreduce" else f"{{optim}} on {name}"
-    return VARIANTS.get(name) or Variant(label, topology, averaging or "plain")
+    return VARIANTS.get(name) or TrainingVariant(label, topology, averaging or "plain")
 
 
 @dataclass(frozen=True)
-class Size:
+class ModelSizePreset:
     """The default recipe, variants and workers of a task at one model size.
 
     Attributes:
@@ -76,45 +78,45 @@ class Size:
 
 
 @dataclass(frozen=True)
-class Task:
+class TaskDefinition:
     """A training script, with its flag for the validation interval, checkpoint prefix and sizes."""
 
     script: str
     eval_flag: str
     checkpoint_prefix: str
-    sizes: Mapping[str, Size]
+    sizes: Mapping[str, ModelSizePreset]
 
 
 TASKS = {
-    "gpt2": Task(
+    "gpt2": TaskDefinition(
         "pretrain_gpt2.py",
         "eval_every",
         RUN_FOLDER_PREFIX,
         {
-            "tiny": Size(
+            "tiny": ModelSizePreset(
                 "gpt2_tiny.yaml",
                 ("allreduce", "allreduce+bf16", "allreduce+int4", "aer"),
                 flags={"max_steps": 200, "eval_every": 20, "eval_contexts": 256, "embedding_scale": 4},
                 gossip_flags={"horizon": "steps"},  # the published horizon suits long runs
             ),
-            "small": Size("gpt2_10m.yaml", needs_data=True),
-            "long": Size("gpt2_long.yaml", ("allreduce", "aer"), needs_data=True),
-            "paper": Size("gpt2_small_paper.yaml", workers=16, hosts=4),
+            "small": ModelSizePreset("gpt2_10m.yaml", needs_data=True),
+            "long": ModelSizePreset("gpt2_long.yaml", ("allreduce", "aer"), needs_data=True),
+            "paper": ModelSizePreset("gpt2_small_paper.yaml", workers=16, hosts=4),
         },
     ),
-    "translation": Task(
+    "translation": TaskDefinition(
         "finetune_translation.py",
         "eval_steps",
         TRAINER_PREFIX,
         {
-            "tiny": Size("transformer_tiny.yaml"),
-            "small": Size(
+            "tiny": ModelSizePreset("transformer_tiny.yaml"),
+            "small": ModelSizePreset(
                 "t5_small.yaml",
                 ("allreduce", "aer", "allreduce+int4", "untouched"),
                 workers=2,
                 needs_data=True,
             ),
-            "paper": Size("transformer_base_paper.yaml", workers=16, hosts=4),
+            "paper": ModelSizePreset("transformer_base_paper.yaml", workers=16, hosts=4),
         },
     ),
 }

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from hf_decentral.experiments.results import FinishedRun, Method, as_methods
+from hf_decentral.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
 from hf_decentral.timing.units import MODELS
 
 TIME_TO_LOSS = "seconds_to_baseline_loss"
@@ -45,48 +45,54 @@ def time_to_loss(times: Sequence[float], losses: Sequence[float], loss: float) -
     return None
 
 
-def get_target_loss(baseline: FinishedRun) -> float | None:
+def get_final_validation_loss(baseline: FinishedRun) -> float | None:
     """Return the last validation loss of a run's training; None if it diverged or was not validated."""
     losses = [line["val_loss"] for line in baseline.metrics if "val_loss" in line]
     loss: float | None = losses[-1] if losses else baseline.get("val_loss")
     return loss
 
 
-def compare(runs: Sequence[FinishedRun | Method]) -> None:
-    """Add ``seconds_to_baseline_loss`` to each summary. The baseline comes first; seeds are paired."""
-    methods = as_methods(runs)
+def compare(runs: Sequence[FinishedRun | MethodRuns]) -> None:
+    """Add to each run's summary the time it took to reach the baseline's final loss
+    (``seconds_to_baseline_loss``).
+
+    The first entry is the baseline; runs are paired by seed.
+    """
+    methods = wrap_as_method_runs(runs)
     for method in methods:
         for baseline, run in zip(methods[0].runs, method.runs, strict=False):
-            target, curve = get_target_loss(baseline), run.get_points("seconds", "val_loss")
+            target, curve = get_final_validation_loss(baseline), run.get_metric_curve("seconds", "val_loss")
             run.summary[TIME_TO_LOSS] = None if target is None else time_to_loss(*curve, target)
 
 
-def compute_loss_gap(method: Method, baseline: Method) -> float | None:
-    """Return the final loss's relative excess over the baseline's; None if one is missing or not finite."""
+def compute_loss_gap(method: MethodRuns, baseline: MethodRuns) -> float | None:
+    """Return ``method's final loss / baseline's final loss - 1``; None if a loss is missing or not finite."""
     loss, target = method.mean("val_loss"), baseline.mean("val_loss")
     return None if loss is None or not target else loss / target - 1
 
 
-def ties_with_baseline(method: Method, baseline: Method) -> bool:
-    """Return whether a method's loss ties with the baseline's, within `LEVEL` or the seeds' scatter."""
-    gap, gaps = compute_loss_gap(method, baseline), _compute_gaps_by_seed(method, baseline)
+def ties_with_baseline(method: MethodRuns, baseline: MethodRuns) -> bool:
+    """Return whether a method's final loss matches the baseline's: the relative gap is at most `LEVEL`, or
+    its sign differs between seeds.
+    """
+    gap, gaps = compute_loss_gap(method, baseline), _compute_loss_gaps_by_seed(method, baseline)
     return gap is not None and (abs(gap) <= LEVEL or min(gaps) < 0 < max(gaps))
 
 
-def _compute_gaps_by_seed(method: Method, baseline: Method) -> list[float]:
+def _compute_loss_gaps_by_seed(method: MethodRuns, baseline: MethodRuns) -> list[float]:
     pairs = zip(method.values("val_loss"), baseline.values("val_loss"), strict=False)
     return [loss / target - 1 for loss, target in pairs if target]
 
 
-def describe_outcomes(runs: Sequence[FinishedRun | Method]) -> list[str]:
+def describe_outcomes(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
     """Return one sentence per method that compares its loss and time with the baseline's, best first.
 
     Only final losses are compared: a long schedule passes a short one's final loss early, which would flatter
     it.
     """
-    baseline, *others = as_methods(runs)
+    baseline, *others = wrap_as_method_runs(runs)
 
-    def sort_key(method: Method) -> tuple[float, float]:
+    def sort_key(method: MethodRuns) -> tuple[float, float]:
         gap = 0 if ties_with_baseline(method, baseline) else compute_loss_gap(method, baseline)
         return math.inf if gap is None else gap, method.mean("seconds") or 0
 
@@ -101,7 +107,7 @@ def format_duration(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:,.0f} s"
 
 
-def _describe_outcome(method: Method, baseline: Method) -> str:
+def _describe_outcome(method: MethodRuns, baseline: MethodRuns) -> str:
     """Describe a method's final loss and time relative to the baseline's."""
     name, gap = baseline.label, compute_loss_gap(method, baseline)
     if gap is None:
@@ -111,14 +117,16 @@ def _describe_outcome(method: Method, baseline: Method) -> str:
     elif abs(gap) <= LEVEL:
         quality = f"level with {name} ({100 * gap:+.2f} % in loss)"
     else:
-        gaps = _compute_gaps_by_seed(method, baseline)
+        gaps = _compute_loss_gaps_by_seed(method, baseline)
         spread = f"{100 * min(gaps):+.1f} to {100 * max(gaps):+.1f} % in loss"
         quality = f"level with {name} within the scatter of {len(gaps)} seeds ({spread})"
-    return f"ends {quality}{_describe_cost(method, baseline)}"
+    return f"ends {quality}{_describe_time_and_steps(method, baseline)}"
 
 
-def _describe_cost(method: Method, baseline: Method) -> str:
-    """Describe the time, and the steps where they differ from the baseline's."""
+def _describe_time_and_steps(method: MethodRuns, baseline: MethodRuns) -> str:
+    """Return a phrase that compares a method's training time with the baseline's, and its number of steps if
+    that differs.
+    """
     seconds, base_seconds = method.mean("seconds"), baseline.mean("seconds")
     steps, base_steps = method.mean("steps"), baseline.mean("steps")
     text = ""
@@ -134,8 +142,9 @@ def _describe_cost(method: Method, baseline: Method) -> str:
     return text
 
 
-def describe_similar_cluster(baseline: Method, bits_per_second: float) -> str | None:
-    """Describe the real link on which GPT-2 124M would spend the same share of a step communicating.
+def describe_similar_cluster(baseline: MethodRuns, bits_per_second: float) -> str | None:
+    """Return a sentence that puts a small run into scale: the bandwidth at which GPT-2 124M on A100s would
+    spend the same share of a step communicating as this baseline does.
 
     Returns:
         None unless the baseline is plain All-Reduce, and both the link and computing matter in its step.
@@ -155,7 +164,7 @@ def describe_similar_cluster(baseline: Method, bits_per_second: float) -> str | 
     )
 
 
-def list_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
+def list_setup_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
     """Return a warning for each of task, model, tokenizer and data in which two runs differ."""
     start = f"{run.label} and {baseline.label} differ in"
     if run.task != baseline.task:

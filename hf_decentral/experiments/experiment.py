@@ -32,7 +32,7 @@ _RESERVED = {
 
 
 @dataclass(frozen=True)
-class Job:
+class TrainingJob:
     """One run: a variant with one seed. ``flags`` override the recipe; a tuple holds several values."""
 
     variant: str
@@ -42,7 +42,7 @@ class Job:
 
 @dataclass(frozen=True)
 class Experiment:
-    """Variants trained on one task with the same seeds; the first variant is the baseline.
+    """A comparison of training methods (variants) on one task with the same seeds; the first is the baseline.
 
     Attributes:
         workers: the total over all hosts. On a single host each worker is treated as a host of its own.
@@ -67,7 +67,7 @@ class Experiment:
     seconds: float | None = None
 
     def __post_init__(self) -> None:
-        self._check_seconds()
+        self._check_time_limit()
         if bits_per_second(self.link) and self.hosts > 1:
             raise out_of_range("--link", self.link, "no emulated link between real hosts", "add --hosts 1")
         if self.workers % self.hosts:
@@ -87,9 +87,9 @@ class Experiment:
         if not trains[0] or (self.task != "translation" and not all(trains)):
             expected = "'untouched' only for translation, and after the baseline"
             raise out_of_range("--variants", ",".join(self.variants), expected, "move it or leave it out")
-        self._check_data({**self.recipe_values, **self.flags})
+        self._check_data_flags({**self.recipe_values, **self.flags})
 
-    def _check_seconds(self) -> None:
+    def _check_time_limit(self) -> None:
         if self.seconds is None:
             return
         if not 0 < self.seconds < math.inf:
@@ -103,7 +103,7 @@ class Experiment:
                 "leave one of them out",
             )
 
-    def _check_data(self, values: Flags) -> None:
+    def _check_data_flags(self, values: Flags) -> None:
         if values.get("train_file") and not values.get("validation_file"):
             raise DataError(
                 f"only training pairs were given ({values['train_file']!r})",
@@ -118,7 +118,7 @@ class Experiment:
             )
 
     @property
-    def defaults(self) -> catalog.Size:
+    def defaults(self) -> catalog.ModelSizePreset:
         """The catalog's defaults for this task and size."""
         return catalog.TASKS[self.task].sizes[self.size]
 
@@ -134,7 +134,7 @@ class Experiment:
 
         return read_launch_file(self.recipe_file, "--recipe")
 
-    def jobs(self, computed: bool = False) -> list[Job]:
+    def jobs(self, computed: bool = False) -> list[TrainingJob]:
         """Return the runs in order: all variants with one seed, then with the next.
 
         Args:
@@ -148,12 +148,14 @@ class Experiment:
             for name in self.variants:
                 folder = re.sub(r"[^\w.]", "_", name) + (f"-seed{seed}" if number else "")
                 if number == 0 or catalog.get_variant(name).trains:
-                    flags = {**self._merge_flags(name), **limit, "seed": seed}
-                    jobs.append(Job(name, self.output_dir / folder, flags))
+                    flags = {**self._merge_variant_flags(name), **limit, "seed": seed}
+                    jobs.append(TrainingJob(name, self.output_dir / folder, flags))
         return jobs
 
-    def _merge_flags(self, name: str) -> dict[str, Any]:
-        """Return a variant's script flags: the size's defaults, then the user's and the variant's."""
+    def _merge_variant_flags(self, name: str) -> dict[str, Any]:
+        """Return the training script's flags for one variant: the model size's defaults, overridden by the
+        user's flags and then by the variant's own.
+        """
         variant = catalog.get_variant(name)
         flags = {**self.flags, **variant.flags, **self.variant_flags.get(name, {})}
         if self.recipe is None:
@@ -161,7 +163,7 @@ class Experiment:
             flags = {**self.defaults.flags, **(self.defaults.gossip_flags if accumulates else {}), **flags}
         return {**flags, "topology": variant.topology, "averaging": variant.averaging}
 
-    def script_command(self, job: Job) -> list[str]:
+    def script_command(self, job: TrainingJob) -> list[str]:
         """Return the script and its arguments, to be appended to a launcher's command."""
         command = [str(catalog.find_bundled_file("scripts", catalog.TASKS[self.task].script))]
         for name, value in {"recipe": self.recipe_file, **job.flags, "output_dir": job.folder}.items():
@@ -170,14 +172,18 @@ class Experiment:
 
 
 def build_steps_flags(task: str, steps: int | None) -> dict[str, Any]:
-    """Return the script's flags for a run of this length, validated often enough to draw a curve."""
+    """Return the training script's flags for a run of ``steps`` steps that validates often enough to draw a
+    loss curve.
+    """
     if steps is None:
         return {}
     return {"max_steps": steps, catalog.TASKS[task].eval_flag: max(1, steps // EVALUATIONS)}
 
 
 def build_data_flags(task: str, data: str | None) -> dict[str, Any]:
-    """Return the script's flags for a file, a folder, or a dataset of the hub as ``NAME[:CONFIG]``."""
+    """Return the training script's flags that select ``data``: a file, a folder, or a Hub dataset as
+    ``NAME[:CONFIG]``.
+    """
     if data is None:
         return {}
     if task == "gpt2":
@@ -191,7 +197,9 @@ def build_data_flags(task: str, data: str | None) -> dict[str, Any]:
 
 
 def parse_flags(arguments: Sequence[str]) -> dict[str, Any]:
-    """Parse ``--name value``, ``--name=value`` and ``--name``; the script checks names and values."""
+    """Parse ``--name value``, ``--name=value`` and ``--name`` into a dict; the training script validates them
+    later.
+    """
     flags: dict[str, tuple[str, ...]] = {}
     name = ""
     for argument in arguments:

@@ -14,32 +14,38 @@ from typing import Any
 _SAMPLE = 4096  # rows of a split that are hashed, evenly spaced: a corpus may have many millions
 
 
-def digest(content: Any) -> str:
+def hash_json(content: Any) -> str:
     """Return a short hash of JSON-serializable content."""
     return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:12]
 
 
 def describe_model(model: Any) -> str:
-    """Describe a model of transformers by its checkpoint, or its architecture if it has none, and size."""
+    """Return a short text that identifies a transformers model: its checkpoint name (else its architecture)
+    and parameter count.
+    """
     return f"{model.name_or_path or model.config.model_type}, {model.num_parameters():,} parameters"
 
 
 def describe_tokenizer(tokenizer: Any) -> str:
-    """Describe a tokenizer by its vocabulary."""
-    return f"{len(tokenizer):,} tokens ({digest(tokenizer.get_vocab())})"
+    """Return a short text that identifies a tokenizer: the size and a hash of its vocabulary."""
+    return f"{len(tokenizer):,} tokens ({hash_json(tokenizer.get_vocab())})"
 
 
 def describe_pairs(splits: Mapping[str, Any]) -> str:
-    """Describe the splits of `load_pairs` by their sizes and a sample of their sentences."""
+    """Return a short text that identifies translation data: the size of each split, and a hash of sampled
+    sentences.
+    """
     sizes = ", ".join(f"{len(split):,} {name}" for name, split in splits.items())
     sample = {name: split[:: len(split) // _SAMPLE + 1] for name, split in splits.items()}
-    return f"{sizes} pairs ({digest(sample)})"
+    return f"{sizes} pairs ({hash_json(sample)})"
 
 
 def describe_text(data: Any) -> str:
-    """Describe the result of `load_text` by a sample of its tokens; a stream by its first documents."""
+    """Return a short text that identifies pretraining data: token counts and a hash of sampled tokens, or for
+    a stream a hash of its first documents.
+    """
     if data.packed is None:
-        return f"stream ({digest(list(islice(data.corpus.train(data.fraction, 0), 16)))})"
+        return f"stream ({hash_json(list(islice(data.corpus.train(data.fraction, 0), 16)))})"
     train, valid = data.packed.train, data.packed.valid
     sample = [tokens[:: len(tokens) // _SAMPLE + 1].tolist() for tokens in (train, valid)]
-    return f"{len(train):,} train, {len(valid):,} validation tokens ({digest(sample)})"
+    return f"{len(train):,} train, {len(valid):,} validation tokens ({hash_json(sample)})"

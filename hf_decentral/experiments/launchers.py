@@ -51,9 +51,9 @@ def _build_accelerate_command(config: str, workers: int) -> list[str]:
 
 
 def build_cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts: int) -> str:
-    """Return a shell script that each host runs to take part in all of these runs.
+    """Return a shell script, to be run on each host, that launches the training ``commands`` in order.
 
-    It passes a signal on to the launcher, waits until that has ended, and starts no further run.
+    On a signal it forwards it to the launcher, waits until that has ended, and starts no further run.
     """
     lines = [
         "#!/bin/sh",
@@ -66,7 +66,7 @@ def build_cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts:
     ]
     # One port per run: a host that is ahead must not join the run that is still ending.
     for port, command in enumerate(commands, _FIRST_PORT):
-        launcher = [*_build_env_prefix(), *_build_accelerate_command("several_hosts.yaml", workers)]
+        launcher = [*_build_unset_env_prefix(), *_build_accelerate_command("several_hosts.yaml", workers)]
         lines += [
             "",
             f"run {shlex.join(launcher)} \\",
@@ -77,13 +77,14 @@ def build_cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts:
     return "\n".join(lines) + "\n"
 
 
-def _build_env_prefix() -> list[str]:
+def _build_unset_env_prefix() -> list[str]:
     """Return an ``env`` prefix that unsets ``DECENTRAL_*`` variables, which would silently alter a run."""
     return ["env", *(f"--unset={name}" for name in os.environ if name.startswith("DECENTRAL_"))]
 
 
 def emulate_hosts(stack: ExitStack, link: str, workers: int) -> Namespaces:
-    """Create one emulated host per worker until the stack closes: as root, or else in a user namespace.
+    """Create one rate-limited network namespace per worker, to emulate hosts on a slow network until
+    ``stack`` closes. Without root, a user namespace is used.
 
     Raises:
         LaunchError: this machine allows neither.
@@ -110,8 +111,10 @@ class LocalLauncher:
         return f"the {'GPUs' if self.gpus else 'CPUs'} of one machine"
 
     def command(self, script: Sequence[str]) -> list[str]:
-        """Return the command of a run; on emulated hosts, that of each worker."""
-        prefix = [*_build_env_prefix(), f"DECENTRAL_HOSTS={','.join('1' * self.workers)}"]
+        """Return the command line that launches a training script; with emulated hosts, each worker runs it
+        separately.
+        """
+        prefix = [*_build_unset_env_prefix(), f"DECENTRAL_HOSTS={','.join('1' * self.workers)}"]
         if not self.save_on_signal:
             prefix.append("HF_DECENTRAL_SAVE_ON_SIGNAL=0")
         if not self.gpus:
@@ -129,7 +132,7 @@ class LocalLauncher:
             LaunchError: it failed; the message has the end of the log.
         """
         if self.emulated is None:
-            _run_logged(self.command(script), log)
+            _run_with_log_file(self.command(script), log)
             return
         log.touch()
         start = log.stat().st_size
@@ -143,10 +146,10 @@ class LocalLauncher:
 
 def prepare(script: Sequence[str], log: Path) -> None:
     """Run a script with ``--prepare_only``, so that it checks its flags and caches its model and data."""
-    _run_logged([*_build_env_prefix(), sys.executable, *script, "--prepare_only"], log)
+    _run_with_log_file([*_build_unset_env_prefix(), sys.executable, *script, "--prepare_only"], log)
 
 
-def _run_logged(command: Sequence[str], log: Path) -> None:
+def _run_with_log_file(command: Sequence[str], log: Path) -> None:
     """Run a command and append its output to a log; raise LaunchError if it fails."""
     with log.open("ab") as stream:
         start = stream.tell()
@@ -163,7 +166,10 @@ def _run_logged(command: Sequence[str], log: Path) -> None:
 
 
 def _make_launch_error(cause: str, log: Path, start: int) -> LaunchError:
-    """Return an error that quotes the log; what precedes byte ``start`` is from earlier attempts."""
+    """Return the error for a failed run, quoting the end of its log.
+
+    Output before byte ``start`` is from earlier attempts and is left out.
+    """
     lines = log.read_bytes()[start:].decode(errors="replace").splitlines()
     # The launcher's own traceback follows the workers' output, and names no cause.
     reports = [number for number, line in enumerate(lines) if "failed (exitcode" in line]

@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from hf_decentral.experiments.results import FinishedRun, Method
+from hf_decentral.experiments.results import FinishedRun, MethodRuns
 
 SOURCE = "From Promise to Practice, arXiv 2410.11998"
 _TRANSLATION_EPOCHS = 20
 _SIZE_SETTINGS = ("n_layer", "n_embd", "steps")
 
 
-class Figure(NamedTuple):
+class PublishedResult(NamedTuple):
     """A published result; ``metric`` is its key in summary.json, and ``sd`` one standard deviation."""
 
     topology: str
@@ -29,7 +29,7 @@ class Figure(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Published:
+class PublishedExperiment:
     """The setup and results of one experiment in the paper.
 
     Attributes:
@@ -43,7 +43,7 @@ class Published:
     settings: dict[str, Any]
     step_tokens: int
     caveat: str
-    figures: tuple[Figure, ...]
+    figures: tuple[PublishedResult, ...]
 
 
 # Topology, optimizer, and the mean of 3 runs with its band of two standard deviations: BLEU, then METEOR.
@@ -56,7 +56,7 @@ _TABLE_2 = (
 )
 
 PUBLISHED = {
-    "gpt2": Published(
+    "gpt2": PublishedExperiment(
         "openwebtext",
         {"tokenizer": "gpt2", "n_layer": 12, "n_embd": 768, "block_size": 1024}
         | {"steps": 600_000, "lr": 6e-4, "workers": 16, "mixed_precision": "fp16", "average_every": 1000},
@@ -64,20 +64,20 @@ PUBLISHED = {
         "the authors' scripts run on 4 hosts with 4 A100 each, use exact GELU, and under gossip clip each "
         "bucket of 100 MB alone",
         (
-            Figure("allreduce", "adamw", "val_loss", 2.8626),
-            Figure("aer", "accumadamw", "val_loss", 2.8561),
-            Figure("allreduce", "adamw", "seconds", 32.461 * 3600),
-            Figure("aer", "accumadamw", "seconds", 30.41 * 3600),
+            PublishedResult("allreduce", "adamw", "val_loss", 2.8626),
+            PublishedResult("aer", "accumadamw", "val_loss", 2.8561),
+            PublishedResult("allreduce", "adamw", "seconds", 32.461 * 3600),
+            PublishedResult("aer", "accumadamw", "seconds", 30.41 * 3600),
         ),
     ),
-    "translation": Published(
+    "translation": PublishedExperiment(
         "wmt14",
         {"model": "transformer base", "source_lang": "en", "target_lang": "de", "lr": 7e-4, "workers": 16},
         25_000,
         "the authors prepare WMT14 and initialize the model in their own way, so compare the gaps between "
         "methods, not the scores; their ± is shown as one standard deviation of 3 runs (they print two)",
         tuple(
-            Figure(topology, optim, metric, scores[column][0], scores[column][1] / 2)
+            PublishedResult(topology, optim, metric, scores[column][0], scores[column][1] / 2)
             for column, metric in enumerate(("bleu", "meteor"))
             for topology, optim, *scores in _TABLE_2
         ),
@@ -85,10 +85,10 @@ PUBLISHED = {
 }
 
 
-def match_figures(methods: Sequence[Method]) -> list[tuple[Method, Figure]]:
-    """Pair each published figure with our method of the same topology and optimizer, if there is one.
+def match_published_results(methods: Sequence[MethodRuns]) -> list[tuple[MethodRuns, PublishedResult]]:
+    """Pair each result published in the paper with our method of the same topology and optimizer, if any.
 
-    Times are paired only with a run of the paper's size and length.
+    Training times are paired only with a run of the paper's size and length.
     """
     return [
         (method, figure)
@@ -97,11 +97,11 @@ def match_figures(methods: Sequence[Method]) -> list[tuple[Method, Figure]]:
         if (run := method.runs[0]).trained
         and run.communication == figure.topology
         and _get_optimizer_family(str(run.get("optim"))) == _get_optimizer_family(figure.optim)
-        and (figure.metric != "seconds" or _has_paper_size(run))
+        and (figure.metric != "seconds" or _matches_paper_model_and_steps(run))
     ]
 
 
-def _has_paper_size(run: FinishedRun) -> bool:
+def _matches_paper_model_and_steps(run: FinishedRun) -> bool:
     settings = PUBLISHED[run.task].settings
     return all(run.get(key) == settings.get(key) for key in _SIZE_SETTINGS)
 
@@ -111,7 +111,7 @@ def _get_optimizer_family(optim: str) -> str:
     return optim.partition("_")[0].removesuffix("w")
 
 
-def list_differences(run: FinishedRun) -> list[str]:
+def list_differences_from_paper(run: FinishedRun) -> list[str]:
     """List the ways in which a run's setup differs from the paper's."""
     published = PUBLISHED[run.task]
     data = run.get("dataset") or run.get("dataset_name") or run.get("train_file") or "the bundled sample"

@@ -8,15 +8,18 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral import pictures
-from hf_decentral.experiments.compare import describe_outcomes, format_duration, get_target_loss
-from hf_decentral.experiments.results import FinishedRun, Method, as_methods
+from hf_decentral.experiments.compare import describe_outcomes, format_duration, get_final_validation_loss
+from hf_decentral.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
 from hf_decentral.experiments.tables import ROWS, format_cell
 
 Style = dict[str, str]
 
 
-def plot(runs: Sequence[FinishedRun | Method], path: Path, about: str = "", computed: bool = False) -> None:
-    """Draw compared runs, one curve per seed, with the result as the title.
+def plot(
+    runs: Sequence[FinishedRun | MethodRuns], path: Path, about: str = "", computed: bool = False
+) -> None:
+    """Plot the validation loss curves of compared runs, one per seed, and title the plot with how the best
+    method compares with the baseline.
 
     Args:
         runs: runs that were passed through :func:`hf_decentral.experiments.compare.compare`.
@@ -27,23 +30,23 @@ def plot(runs: Sequence[FinishedRun | Method], path: Path, about: str = "", comp
     Raises:
         SettingsError: matplotlib is not installed, or the file cannot be written.
     """
-    methods = as_methods(runs)
-    styles = _choose_styles(methods)
+    methods = wrap_as_method_runs(runs)
+    styles = _choose_line_styles(methods)
     scores = [key for key in ("bleu", "meteor") if any(method.values(key) for method in methods)]
     figure = pictures.figure(12, 5.6 if scores else 5.2)
     axes = figure.subplot_mosaic([["seconds", key] for key in scores or ["tokens"]], width_ratios=(2, 1))
     by_seconds = axes["seconds"]
-    lines = _draw_curves(by_seconds, "seconds", methods, styles)
+    lines = _draw_loss_curves(by_seconds, "seconds", methods, styles)
     for run in methods[0].runs:
-        if (target := get_target_loss(run)) is not None:
+        if (target := get_final_validation_loss(run)) is not None:
             by_seconds.axhline(target, color=styles[0]["color"], linewidth=0.8, linestyle=":")
     xlabel = "seconds of training" + (" (computed)" if computed else "")
     by_seconds.set(xlabel=xlabel, ylabel="validation loss", xlim=(0, 1.04 * by_seconds.get_xlim()[1]))
     pictures.label_ends(by_seconds, lines, size=10)
     for key in scores:
-        _draw_bars(axes[key], key, methods, styles)
+        _draw_score_bars(axes[key], key, methods, styles)
     if not scores:
-        _draw_curves(axes["tokens"], "tokens", methods, styles)
+        _draw_loss_curves(axes["tokens"], "tokens", methods, styles)
         by_seconds.set(title="loss over time")
         axes["tokens"].set(xlabel="tokens", title="loss per token")
         axes["tokens"].ticklabel_format(axis="x", style="sci", scilimits=(0, 5))
@@ -54,7 +57,7 @@ def plot(runs: Sequence[FinishedRun | Method], path: Path, about: str = "", comp
     pictures.save(figure, path)
 
 
-def _choose_styles(methods: Sequence[Method]) -> list[Style]:
+def _choose_line_styles(methods: Sequence[MethodRuns]) -> list[Style]:
     """Return each method's colour, by topology and averaging, and a line style for equal colours."""
     names = [method.runs[0].communication if method.runs[0].trained else "untouched" for method in methods]
     colours = pictures.assign_colours(names)
@@ -64,22 +67,22 @@ def _choose_styles(methods: Sequence[Method]) -> list[Style]:
     ]
 
 
-def _draw_curves(axes: Any, x: str, methods: Sequence[Method], styles: Sequence[Style]) -> list[Any]:
+def _draw_loss_curves(axes: Any, x: str, methods: Sequence[MethodRuns], styles: Sequence[Style]) -> list[Any]:
     """Draw every run's validation loss; return the line of each method's first seed."""
     first_lines = []
     for method, style in zip(methods, styles, strict=True):
         for number, run in enumerate(method.runs):
             logged = run if run.metrics else run._replace(metrics=[run.summary])
-            points = logged.get_points(x, "val_loss")
+            points = logged.get_metric_curve(x, "val_loss")
             (line,) = axes.plot(
-                *points, marker=".", label=_format_label(method), alpha=0.4 if number else 1, **style
+                *points, marker=".", label=_format_curve_label(method), alpha=0.4 if number else 1, **style
             )
             if number == 0:
                 first_lines.append(line)
     return first_lines
 
 
-def _format_label(method: Method) -> str:
+def _format_curve_label(method: MethodRuns) -> str:
     """Return a curve's label: the method with its final loss and time."""
     loss, seconds = method.mean("val_loss"), method.mean("seconds")
     if loss is None or not seconds or not method.runs[0].trained:
@@ -87,7 +90,7 @@ def _format_label(method: Method) -> str:
     return f"{method.label}: {loss:.3f} in {format_duration(seconds)}"
 
 
-def _draw_bars(axes: Any, key: str, methods: Sequence[Method], styles: Sequence[Style]) -> None:
+def _draw_score_bars(axes: Any, key: str, methods: Sequence[MethodRuns], styles: Sequence[Style]) -> None:
     """Draw one bar per method for a translation score."""
     for place, (method, style) in enumerate(zip(methods, styles, strict=True)):
         bar = axes.barh(place, method.mean(key) or 0, xerr=method.sd(key), color=style["color"])

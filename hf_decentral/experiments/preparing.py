@@ -27,7 +27,8 @@ _REPORT_SECONDS = 60.0
 
 @contextmanager
 def preparing(timeout: float) -> Iterator[None]:
-    """Wait at the end of this block until every process has finished it. It must contain no collective.
+    """Return a context for loading data that waits on exit until all ranks have finished it, however long
+    they take. The block must contain no collective.
 
     Args:
         timeout: seconds without a heartbeat after which a process counts as lost.
@@ -38,7 +39,7 @@ def preparing(timeout: float) -> Iterator[None]:
     if not dist.is_available() or not dist.is_initialized():
         yield
         return
-    store, rank, done = _create_store(), str(dist.get_rank()), threading.Event()
+    store, rank, done = _create_status_store(), str(dist.get_rank()), threading.Event()
 
     def send_heartbeats() -> None:
         with suppress(RuntimeError):  # a lost store is reported by the wait below
@@ -63,8 +64,11 @@ def preparing(timeout: float) -> Iterator[None]:
     _wait_for_ranks(store, timeout)
 
 
-def _create_store() -> Store:
-    """Return an unused namespace of the store, free of keys from earlier blocks or restarts."""
+def _create_status_store() -> Store:
+    """Return a ``PrefixStore`` in which ranks report their data preparation status.
+
+    Its prefix is new for each call and restart, so it has no stale keys.
+    """
     prefix = f"hf_decentral/preparing/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
     store = dist.distributed_c10d._get_default_store()
     block = store.add(f"{prefix}/blocks of {dist.get_rank()}", 1)
@@ -78,15 +82,15 @@ def _wait_for_ranks(store: Store, timeout: float) -> None:
     while True:
         now = time.monotonic()
         for rank, (last, since) in list(pending.items()):
-            state = _read_status(store, rank)
+            state = _read_rank_status(store, rank)
             if state == _READY:
                 del pending[rank]
             elif state.startswith(_FAILED):
-                raise _make_lost_error(rank, state)
+                raise _make_peer_lost_error(rank, state)
             elif state != last:
                 pending[rank] = state, now
             elif now - since > timeout:
-                raise _make_lost_error(rank, f"sent no heartbeat for {timeout:g} s")
+                raise _make_peer_lost_error(rank, f"sent no heartbeat for {timeout:g} s")
         if not pending:
             return
         if now - reported > _REPORT_SECONDS and os.environ.get("LOCAL_RANK", "0") == "0":
@@ -95,14 +99,14 @@ def _wait_for_ranks(store: Store, timeout: float) -> None:
         time.sleep(min(1.0, timeout / 10, 0.01 + (now - began) / 10))
 
 
-def _read_status(store: Store, rank: int) -> str:
+def _read_rank_status(store: Store, rank: int) -> str:
     try:
         return store.get(str(rank)).decode() if store.check([str(rank)]) else ""
     except RuntimeError as error:
-        raise _make_lost_error(0, "or its launcher closed the connection") from error
+        raise _make_peer_lost_error(0, "or its launcher closed the connection") from error
 
 
-def _make_lost_error(rank: int, problem: str) -> PeerLost:
+def _make_peer_lost_error(rank: int, problem: str) -> PeerLost:
     return PeerLost(
         f"while the data was prepared, worker {rank} {problem}",
         "every worker loads its data before training starts",

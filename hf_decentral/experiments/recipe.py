@@ -35,13 +35,13 @@ _TAG = "tag:yaml.org,2002:"
 _COMMA_SEPARATED = ("hosts", "report_to")
 
 
-class _Flag(NamedTuple):
+class _FlagDefinition(NamedTuple):
     action: Action
     annotation: str  # of the field; the action does not tell whether it also takes a list or a dict
 
 
 class _HelpFormatter(ArgumentDefaultsHelpFormatter):
-    """Shows the defaults, except None: such a flag's text says what happens without it."""
+    """An argparse help formatter that shows each flag's default, unless that is None."""
 
     def _get_help_string(self, action: Action) -> str | None:
         return action.help if action.default is None else super()._get_help_string(action)
@@ -59,7 +59,7 @@ def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
         kind,  # type: ignore[arg-type]
         description=description, allow_abbrev=False, formatter_class=_HelpFormatter,
     )  # fmt: skip
-    arguments = [*_read_stored_flags(), *arguments]
+    arguments = [*_read_args_file(), *arguments]
     given, unknown = parser.parse_known_args(arguments)
     if unknown:
         flag = next((word for word in unknown if word.startswith("-")), unknown[0])
@@ -68,7 +68,7 @@ def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
     if given.recipe is not None:
         types = get_type_hints(kind)
         known = {
-            field.name: _Flag(
+            field.name: _FlagDefinition(
                 parser._option_string_actions[f"--{field.name}"], str(types[field.name]).lower()
             )
             for field in fields(kind)  # type: ignore[arg-type]
@@ -90,8 +90,10 @@ def at_least(settings: object, smallest: int, names: Sequence[str]) -> None:
             raise out_of_range(f"--{name}", value, expected, "correct the flag or the recipe")
 
 
-def _read_stored_flags() -> list[str]:
-    """Return the flags in the ``.args`` file beside the script, which is HfArgumentParser's convention."""
+def _read_args_file() -> list[str]:
+    """Return the flags in the ``.args`` file beside the running script, if any, as HfArgumentParser reads
+    them.
+    """
     path = Path(f"{sys.argv[0].removesuffix('.py')}.args")
     try:
         return read_text(path).split() if path.is_file() else []
@@ -101,25 +103,25 @@ def _read_stored_flags() -> list[str]:
         ) from error
 
 
-def _uses_allreduce(kind: type, given: Any) -> bool:
+def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
     """Return whether flags, recipe, environment and launch file together select All-Reduce."""
-    if hasattr(kind, "set_optimizer"):  # a Trainer's default topology depends on its optimizer
+    if hasattr(settings_class, "set_optimizer"):  # a Trainer's default topology depends on its optimizer
         from hf_decentral.trainer.arguments import resolve_arguments  # heavy
 
-        return resolve_arguments(given).topology == ALLREDUCE
-    return resolve_settings(read_flags(given)).topology == ALLREDUCE
+        return resolve_arguments(parsed_flags).topology == ALLREDUCE
+    return resolve_settings(read_flags(parsed_flags)).topology == ALLREDUCE
 
 
-def _read_recipe(path: Path, flags: Mapping[str, _Flag]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the recipe's values for every run, and those for All-Reduce."""
+def _read_recipe(path: Path, flags: Mapping[str, _FlagDefinition]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Read a recipe file; return its common settings, and its overrides for All-Reduce runs."""
     try:
         root = read_config_nodes(path)
     except ValueError as error:
         raise _make_recipe_error(path, str(error)) from error
     try:
-        common = _get_entries(root, path)
-        baseline = _get_entries(common.pop(ALLREDUCE), path) if ALLREDUCE in common else {}
-        return _convert_entries(common, flags, path), _convert_entries(baseline, flags, path)
+        common = _get_yaml_mapping_entries(root, path)
+        baseline = _get_yaml_mapping_entries(common.pop(ALLREDUCE), path) if ALLREDUCE in common else {}
+        return _convert_recipe_values(common, flags, path), _convert_recipe_values(baseline, flags, path)
     except yaml.YAMLError as error:  # an unknown tag, or a merge of something other than mappings
         raise _make_recipe_error(path, f"no valid YAML: {error}") from error
 
@@ -132,8 +134,8 @@ def _make_recipe_error(path: Path, problem: str) -> SettingsError:
     )
 
 
-def _get_entries(node: yaml.Node, path: Path) -> dict[str, yaml.Node]:
-    """Return a mapping's unconverted values by name."""
+def _get_yaml_mapping_entries(node: yaml.Node, path: Path) -> dict[str, yaml.Node]:
+    """Return the value nodes of a YAML mapping by setting name, not yet converted to Python values."""
     if node.tag == f"{_TAG}null":
         return {}
     if not isinstance(node, yaml.MappingNode):
@@ -142,8 +144,8 @@ def _get_entries(node: yaml.Node, path: Path) -> dict[str, yaml.Node]:
     return {str(key.value).lstrip("-").replace("-", "_"): value for key, value in node.value}
 
 
-def _convert_entries(
-    nodes: Mapping[str, yaml.Node], flags: Mapping[str, _Flag], path: Path
+def _convert_recipe_values(
+    nodes: Mapping[str, yaml.Node], flags: Mapping[str, _FlagDefinition], path: Path
 ) -> dict[str, Any]:
     """Convert a recipe's entries to the types of their flags; raise on an unknown name or a bad value."""
     values = {}
@@ -153,19 +155,19 @@ def _convert_entries(
         if node.tag == f"{_TAG}null" and not node.value:
             logger.warning("%s gives no value for %s; the default is used", path, name)
         try:
-            values[name] = _convert_node(node, flags[name])
+            values[name] = _convert_yaml_value(node, flags[name])
         except (ValueError, TypeError, ArgumentTypeError) as error:
             shown = repr(node.value) if isinstance(node, yaml.ScalarNode) else "a list or a mapping"
             raise SettingsError(
                 f"{path}, line {node.start_mark.line + 1}: {name} is {shown}",
-                f"expected {_describe_expected(flags[name].action)}, as for --{name}",
+                f"expected {_describe_accepted_values(flags[name].action)}, as for --{name}",
                 "correct the value, or delete the line for the default",
             ) from error
     return values
 
 
-def _convert_node(node: yaml.Node, flag: _Flag) -> Any:
-    """Convert one YAML node as its flag would convert the same text."""
+def _convert_yaml_value(node: yaml.Node, flag: _FlagDefinition) -> Any:
+    """Convert a recipe's YAML node to the value that its flag would parse from the same text."""
     action = flag.action
     if node.tag == f"{_TAG}null":
         return action.default
@@ -173,12 +175,12 @@ def _convert_node(node: yaml.Node, flag: _Flag) -> Any:
         # The Trainer's resume_from_checkpoint is declared as text, but takes true and false too.
         if node.tag == f"{_TAG}bool" and (action.const is True or action.dest == "resume_from_checkpoint"):
             return ConfigLoader("").construct_document(node)
-        value = _convert_text(node.value, action)
+        value = _parse_flag_value(node.value, action)
         return [value] if action.nargs == "+" else value
     is_list = isinstance(node, yaml.SequenceNode)
     if is_list and all(isinstance(item, yaml.ScalarNode) for item in node.value):
         if "list" in flag.annotation:
-            return [_convert_text(item.value, action) for item in node.value]
+            return [_parse_flag_value(item.value, action) for item in node.value]
         if action.dest in _COMMA_SEPARATED:
             return ",".join(item.value for item in node.value)
     if not is_list and "dict" in flag.annotation:
@@ -186,7 +188,7 @@ def _convert_node(node: yaml.Node, flag: _Flag) -> Any:
     raise TypeError("the flag takes a single value")
 
 
-def _convert_text(text: str, action: Action) -> Any:
+def _parse_flag_value(text: str, action: Action) -> Any:
     if action.type is int and re.search(r"[eE]|\.0$", text) and float(text).is_integer():
         return int(float(text))  # 6e5 or 10.0, but not 10.000, which may mean ten thousand
     value = action.type(text) if callable(action.type) else text
@@ -195,8 +197,8 @@ def _convert_text(text: str, action: Action) -> Any:
     return value
 
 
-def _describe_expected(action: Action) -> str:
-    """Describe the values that a flag accepts."""
+def _describe_accepted_values(action: Action) -> str:
+    """Describe the values that a flag accepts, such as "a whole number", for an error message."""
     if action.choices:
         return f"one of {', '.join(map(str, action.choices))}"
     kinds: dict[Any, str] = {int: "a whole number", float: "a number"}

@@ -18,9 +18,9 @@ from hf_decentral.experiments.compare import (
     compare,
     describe_outcomes,
     describe_similar_cluster,
-    list_mismatches,
+    list_setup_mismatches,
 )
-from hf_decentral.experiments.results import Method, read_run
+from hf_decentral.experiments.results import MethodRuns, read_run
 from hf_decentral.experiments.significance import RESAMPLES, add_p_values
 from hf_decentral.files import write_json
 from hf_decentral.timing.units import bits_per_second
@@ -43,7 +43,7 @@ class Comparison:
         link: the emulated or assumed rate of each worker's link.
     """
 
-    methods: list[Method]
+    methods: list[MethodRuns]
     mismatches: list[str]
     notes: list[str]
     computed_link: str | None = None
@@ -52,8 +52,10 @@ class Comparison:
     link: str = "none"
 
     @property
-    def similar_cluster(self) -> str | None:
-        """A sentence that names the real cluster which this link resembles."""
+    def similar_cluster_note(self) -> str | None:
+        """A sentence that names the GPU cluster and bandwidth with the same ratio of communication to compute
+        as this experiment; None if that does not apply.
+        """
         rate = bits_per_second(self.link)
         return describe_similar_cluster(self.methods[0], rate) if rate else None
 
@@ -62,8 +64,8 @@ class Comparison:
         computed = self.computed_link is not None
         console.print(tables.table(self.methods, computed))
         lines = describe_outcomes(self.methods)
-        if self.similar_cluster:
-            lines.append(self.similar_cluster)
+        if self.similar_cluster_note:
+            lines.append(self.similar_cluster_note)
         if any(method.values("bleu_p_value") for method in self.methods):
             lines.append(f"p: paired bootstrap, {RESAMPLES:,} resamples, per seed; below 0.05 is significant")
         if computed:
@@ -74,16 +76,16 @@ class Comparison:
         lines += [f"Warning: {text}, so they are not a comparison of methods" for text in self.mismatches]
         for line in (*lines, *(f"Note: {note}" for note in self.notes)):
             console.out(f"{line}.", highlight=False)
-        if self.with_paper and paper.match_figures(self.methods):
+        if self.with_paper and paper.match_published_results(self.methods):
             console.print(tables.build_paper_table(self.methods, computed))
-            differences = paper.list_differences(self.methods[0].runs[0])
+            differences = paper.list_differences_from_paper(self.methods[0].runs[0])
             console.out(f"* {paper.SOURCE}. What differs here:", *differences, sep="\n  ", highlight=False)
 
     def plot(self, path: Path) -> None:
         """Draw the comparison into a file."""
         parameters = self.methods[0].runs[0].get("parameters")
         setup = f"{self.about}; {parameters:,} parameters" if self.about and parameters else self.about
-        about = "\n".join(filter(None, (setup, self.similar_cluster)))
+        about = "\n".join(filter(None, (setup, self.similar_cluster_note)))
         if self.mismatches:
             about = "Warning: these runs differ in model, tokenizer or data"
         plots.plot(self.methods, path, about, computed=self.computed_link is not None)
@@ -94,21 +96,21 @@ class Comparison:
             "about": self.about,
             "times": "computed" if self.computed_link else "measured",
             "verdict": describe_outcomes(self.methods),
-            "similar_cluster": self.similar_cluster,
+            "similar_cluster": self.similar_cluster_note,
             "warnings": [*self.mismatches, *self.notes],
-            "methods": [_collect_statistics(method) for method in self.methods],
+            "methods": [_collect_metric_statistics(method) for method in self.methods],
             "runs": [run.summary for method in self.methods for run in method.runs],
         }
         if self.with_paper:
             content["paper"] = {
                 "source": paper.SOURCE,
-                "figures": [figure._asdict() for _, figure in paper.match_figures(self.methods)],
-                "differences": paper.list_differences(self.methods[0].runs[0]),
+                "figures": [figure._asdict() for _, figure in paper.match_published_results(self.methods)],
+                "differences": paper.list_differences_from_paper(self.methods[0].runs[0]),
             }
         return content
 
 
-def _collect_statistics(method: Method) -> dict[str, Any]:
+def _collect_metric_statistics(method: MethodRuns) -> dict[str, Any]:
     """Return the mean, standard deviation and per-seed values of a method's metrics."""
     content: dict[str, Any] = {"label": method.label}
     for key, row in tables.ROWS.items():
@@ -120,9 +122,11 @@ def _collect_statistics(method: Method) -> dict[str, Any]:
     return content
 
 
-def compare_groups(groups: Sequence[Group], computed_link: str | None = None) -> Comparison:
-    """Read run folders, and compare each with the first group's run of the same seed."""
-    methods = [Method([read_run(folder, label) for folder in folders]) for label, folders in groups]
+def compare_run_folders(groups: Sequence[Group], computed_link: str | None = None) -> Comparison:
+    """Read each method's run folders, and return their comparison with the first method (the baseline), seed
+    by seed.
+    """
+    methods = [MethodRuns([read_run(folder, label) for folder in folders]) for label, folders in groups]
     if rate := bits_per_second(computed_link or "none"):
         for run in (run for method in methods for run in method.runs):
             add_transfer_time(run, rate)
@@ -131,7 +135,7 @@ def compare_groups(groups: Sequence[Group], computed_link: str | None = None) ->
     for method, (_, folders) in zip(methods[1:], groups[1:], strict=True):
         pairs = zip(method.runs, folders, methods[0].runs, groups[0][1], strict=False)
         for run, folder, baseline, baseline_folder in pairs:
-            different += list_mismatches(baseline, run)
+            different += list_setup_mismatches(baseline, run)
             if run.get("bleu") is not None and baseline.get("bleu") is not None:
                 notes += add_p_values(run, folder, baseline_folder)
     scored = [run for method in methods for run in method.runs if run.get("bleu") is not None]
@@ -142,10 +146,12 @@ def compare_groups(groups: Sequence[Group], computed_link: str | None = None) ->
     return Comparison(methods, list(dict.fromkeys(different)), list(dict.fromkeys(notes)), computed_link)
 
 
-def write_index(
+def write_experiment_index(
     folder: Path, groups: Sequence[Group], *, about: str, link: str, computed: bool, with_paper: bool
 ) -> None:
-    """Record which subfolders are the seeds of which method, for :func:`load`."""
+    """Write ``experiment.json``, which lists each method's run folders so that they can be compared again
+    later.
+    """
     methods = [{"label": label, "runs": [run.name for run in runs]} for label, runs in groups]
     links = {"link": link, "computed_link": link if computed else None}
     write_json(folder / INDEX, {"about": about, **links, "with_paper": with_paper, "methods": methods})
@@ -161,7 +167,7 @@ def load(folders: Sequence[Path]) -> Comparison:
     if len(folders) == 1 and (folders[0] / INDEX).is_file():
         return _load_experiment(folders[0])
     parent = os.path.commonpath([folder.parent for folder in folders])
-    return compare_groups([(os.path.relpath(folder, parent), [folder]) for folder in folders])
+    return compare_run_folders([(os.path.relpath(folder, parent), [folder]) for folder in folders])
 
 
 def _load_experiment(folder: Path) -> Comparison:
@@ -175,7 +181,7 @@ def _load_experiment(folder: Path) -> Comparison:
             "expected the list of runs that `hf-decentral reproduce` wrote",
             "repeat that command, or name the run folders themselves",
         ) from error
-    comparison = compare_groups(groups, link)
+    comparison = compare_run_folders(groups, link)
     comparison.about, comparison.with_paper = about, with_paper
     comparison.link = index.get("link", link or "none")  # earlier releases recorded only a computed link
     return comparison

@@ -98,7 +98,9 @@ class ReproduceSettings:
 
 
 def _check_variant(name: str, workers: int) -> None:
-    """Reject an invalid variant now, rather than after the baseline has trained."""
+    """Check that a variant's name gives a valid topology and averaging method, so that a typo fails before
+    any run trains.
+    """
     variant = catalog.get_variant(name)
     if variant.topology.isidentifier():
         check_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})

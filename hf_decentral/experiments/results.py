@@ -20,8 +20,10 @@ class FinishedRun(NamedTuple):
     summary: dict[str, Any]
     metrics: list[dict[str, Any]]
 
-    def get_points(self, x: str, y: str) -> tuple[list[float], list[float]]:
-        """Return two columns of the metrics, from the lines that have both."""
+    def get_metric_curve(self, x: str, y: str) -> tuple[list[float], list[float]]:
+        """Return the logged values of the metrics ``x`` and ``y`` as two lists, from the log lines that have
+        both.
+        """
         lines = [line for line in self.metrics if x in line and line.get(y) is not None]
         return [line[x] for line in lines], [line[y] for line in lines]
 
@@ -39,19 +41,19 @@ class FinishedRun(NamedTuple):
 
     @property
     def trained(self) -> bool:
-        """False for a model that was only evaluated."""
+        """Whether the run took training steps; False if it only evaluated a model."""
         return bool(self.get("steps") != 0)
 
     @property
     def communication(self) -> str:
-        """Topology and averaging, spelled as in ``hf-decentral bench``."""
+        """The run's topology and averaging method as ``TOPOLOGY[+AVERAGING]``, such as ``allreduce+int4``."""
         topology, averaging = str(self.get("topology")), self.get("averaging") or "plain"
         return topology if averaging == "plain" else f"{topology}+{averaging}"
 
 
 @dataclass(frozen=True)
-class Method:
-    """The runs of one method, one per seed."""
+class MethodRuns:
+    """The finished runs of one training method, one per seed."""
 
     runs: list[FinishedRun]
 
@@ -61,23 +63,27 @@ class Method:
         return self.runs[0].label
 
     def values(self, key: str) -> list[Any]:
-        """Return a result or setting of each seed that has it."""
+        """Return the value of the result or setting ``key`` in each seed's run that has one."""
         return [run.get(key) for run in self.runs if run.get(key) is not None]
 
     def mean(self, key: str) -> float | None:
-        """Return the mean over seeds; None if a seed has no value, which would bias the mean."""
+        """Return the mean of the result ``key`` over seeds; None if a seed has no value, which would bias the
+        mean.
+        """
         values = self.values(key)
         return statistics.fmean(values) if len(values) == len(self.runs) else None
 
     def sd(self, key: str) -> float | None:
-        """Return the sample standard deviation over seeds; None for a single seed or a missing value."""
+        """Return the sample standard deviation of the result ``key`` over seeds; None for a single seed or a
+        missing value.
+        """
         values = self.values(key)
         return statistics.stdev(values) if len(values) == len(self.runs) > 1 else None
 
 
-def as_methods(runs: Iterable[FinishedRun | Method]) -> list[Method]:
-    """Return a list of methods, wrapping each single run as a method with one seed."""
-    return [run if isinstance(run, Method) else Method([run]) for run in runs]
+def wrap_as_method_runs(runs: Iterable[FinishedRun | MethodRuns]) -> list[MethodRuns]:
+    """Return a list of :class:`MethodRuns` objects, wrapping each single run as a method with one seed."""
+    return [run if isinstance(run, MethodRuns) else MethodRuns([run]) for run in runs]
 
 
 def read_run(folder: Path, label: str | None = None) -> FinishedRun:

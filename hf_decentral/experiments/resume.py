@@ -15,7 +15,7 @@ from hf_decentral.checkpoint.directory import (
 )
 from hf_decentral.errors import CheckpointError, DataError, not_writable_error
 from hf_decentral.experiments.catalog import TASKS
-from hf_decentral.experiments.experiment import DATA_FLAGS, Experiment, Job
+from hf_decentral.experiments.experiment import DATA_FLAGS, Experiment, TrainingJob
 from hf_decentral.experiments.results import read_run
 from hf_decentral.files import write_json
 
@@ -26,14 +26,14 @@ _INPUT_FLAGS = (*DATA_FLAGS, "validation_file", "test_file", "model", "tokenizer
 _HASHED_BYTES = 64 * 2**20  # larger files are identified by size and modification time
 
 
-class RunState:
-    """Compares the contents of a job's folder with the job's settings.
+class RunFolderState:
+    """The state of one run's output folder: whether the run is finished, can resume, or had other settings.
 
     Args:
         platform: the devices and the network, on which the run's times depend.
     """
 
-    def __init__(self, experiment: Experiment, job: Job, platform: str) -> None:
+    def __init__(self, experiment: Experiment, job: TrainingJob, platform: str) -> None:
         self.job = job
         self._task = experiment.task
         self._checkpoints = CheckpointDir(job.folder, TASKS[experiment.task].checkpoint_prefix)

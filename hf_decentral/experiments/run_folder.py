@@ -66,14 +66,18 @@ class RunFolder:
         )
         try:
             run_on_all_ranks(
-                plugin.handler.gather, lambda: self._open_folder(settings, resume, fixed), error_parts
+                plugin.handler.gather,
+                lambda: self._check_and_create_folder(settings, resume, fixed),
+                error_parts,
             )
         except CheckpointError as error:
             if isinstance(error.__cause__, CheckpointError):
                 raise error.__cause__ from None  # this worker's own error is more specific
             raise
 
-    def _open_folder(self, settings: Mapping[str, Any], resume: bool, fixed: Iterable[str]) -> None:
+    def _check_and_create_folder(
+        self, settings: Mapping[str, Any], resume: bool, fixed: Iterable[str]
+    ) -> None:
         """Check that the folder suits a new or a resumed run, and write the settings of a new one."""
         complete = bool(self.checkpoints())
         if complete and not resume:
@@ -170,7 +174,10 @@ class RunFolder:
                 )
 
     def begin_log(self, step: int) -> dict[str, Any]:
-        """Truncate metrics.jsonl after ``step``, and return its last line (on worker 0; else empty)."""
+        """Drop the lines of metrics.jsonl after ``step``, so that logging can resume there.
+
+        Return the last kept line on worker 0, and an empty dict elsewhere.
+        """
         return truncate_metrics(self.output, step) if self.accelerator.is_main_process else {}
 
     def log(self, line: Mapping[str, Any]) -> None:
@@ -191,7 +198,9 @@ def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:
 
 
 def get_slot_folder(output: str, slot: int | None) -> str:
-    """Return a lighthouse host's output folder; raise if ``output`` holds an ordinary run's checkpoints."""
+    """Return the subfolder of ``output`` for one host (numbered ``slot``) of a fault-tolerant run; raise if
+    ``output`` holds an ordinary run's checkpoints.
+    """
     directory = CheckpointDir(output, RUN_FOLDER_PREFIX)
     if directory.find_latest():
         raise CheckpointError(

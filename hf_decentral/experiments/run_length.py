@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class RunLength:
-    """Decides at which steps a run validates, and when it ends.
+    """Decides at which steps a run validates, and when it ends: after a number of steps or a time limit.
 
     With ``seconds``, the run of ``steps`` is a template that is stretched or shrunk: the learning rate
     completes its decay when the time is up, and there are as many validations as in the template. The workers
@@ -43,7 +43,7 @@ class RunLength:
         self._validations = 0
 
     def steps(self, plugin: DecentralizedPlugin, start: int, same: Mapping[str, object]) -> Iterator[int]:
-        """Yield each step's index, as ``plugin.steps`` does. Call :meth:`update` after each step."""
+        """Yield the index of each training step until the run ends. Call :meth:`update` after each step."""
         for step in plugin.steps(self.total if self._seconds is None else sys.maxsize, start, same):
             if step >= self.total:
                 plugin.average_parameters()
@@ -51,7 +51,10 @@ class RunLength:
             yield step
 
     def update(self, step: int, meter: Meter, gather: Callable[[float], list[float]]) -> None:
-        """Re-estimate the total number of steps, if that is due at ``step``. Collective."""
+        """Re-estimate how many steps fit into the time limit, if a new estimate is due at ``step``.
+
+        Collective.
+        """
         if self._seconds is None or step < self._next_estimate:
             return
         meter.lap(step)
@@ -80,14 +83,18 @@ class RunLength:
         return due > before
 
     def stretch_schedule(self, scheduler: LambdaLR, warmup: int) -> None:
-        """Stretch a scheduler to the estimated total; its warm-up takes at most half of the run."""
+        """Rescale a learning rate schedule so that it ends when the time limit does; the warm-up takes at
+        most half of the run.
+        """
         if self._seconds is not None:
             scheduler.lr_lambdas = [
                 partial(self._compute_lr_factor, each, warmup) for each in scheduler.lr_lambdas
             ]
 
     def _compute_lr_factor(self, schedule: Callable[[Any], float], warmup: int, step: int) -> float:
-        """Return the learning rate factor at the template's step that corresponds to ``step``."""
+        """Return the learning rate factor at ``step``, with ``schedule`` rescaled to the estimated total
+        number of steps.
+        """
         own_warmup = min(warmup, self.total // 2)
         if step < own_warmup:
             return schedule(step * warmup / own_warmup)
@@ -95,7 +102,7 @@ class RunLength:
         return schedule(warmup + decayed * (self._template - warmup))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of the estimate."""
+        """Return the estimated total number of steps and the counters behind it, for a checkpoint."""
         return {
             "seconds": self._seconds,
             "total": self.total,
@@ -105,7 +112,9 @@ class RunLength:
         }
 
     def load_state_dict(self, state: Mapping[str, Any], step: int) -> None:
-        """Restore the estimate at ``step``; the saved run may have had another time limit, or none."""
+        """Restore the estimated total number of steps when resuming at ``step``; the saved run may have had
+        another time limit, or none.
+        """
         if self._seconds is None:
             return
         if state.get("seconds") == self._seconds:

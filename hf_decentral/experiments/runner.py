@@ -21,7 +21,7 @@ from hf_decentral.experiments import catalog, launchers, report
 from hf_decentral.experiments.experiment import Experiment
 from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.results import read_last_metrics, read_run
-from hf_decentral.experiments.resume import LOG, RunState
+from hf_decentral.experiments.resume import LOG, RunFolderState
 from hf_decentral.text.metrics import get_wordnet_warning
 
 COMMANDS = "commands.sh"
@@ -51,44 +51,48 @@ class Runner:
         """Train the unfinished runs and report. For several hosts, write a script that runs them instead."""
         for path in filter(None, (self.png, self.json)):
             files.check_writable(path)
-        self._note_edited_copies()
+        self._warn_about_edited_scripts()
         if self.experiment.hosts > 1:
             self._run_on_cluster()
             return
         link = self.experiment.link
         with exit_on_signals(), ExitStack() as stack:
             launcher = self._create_launcher(stack)
-            computed = self._needs_computed_times(launcher)
+            computed = self._must_estimate_transfer_times(launcher)
             about = self._describe_setup(launcher.platform) + (
                 f", times computed for {link}" if computed else ""
             )
             self._print(about)
-            pending = self._list_pending(launcher.platform, computed)
-            self._warn_of_wordnet(pending)
+            pending = self._list_pending_runs(launcher.platform, computed)
+            self._warn_if_wordnet_missing(pending)
             self._check_flags_and_data(pending, offline=launcher.emulated is not None)
             for state in pending:
-                self._train(state, launcher)
+                self._launch_training_run(state, launcher)
         self._write_report(about, computed)
 
     def dry_run(self) -> None:
         """Print the commands of the unfinished runs, and write nothing."""
-        self._note_edited_copies()
+        self._warn_about_edited_scripts()
         if self.experiment.hosts > 1:
-            self._print(self._build_cluster_script(self._list_pending(self._cluster_platform)))
+            self._print(self._build_cluster_script(self._list_pending_runs(self._cluster_description)))
             return
         with ExitStack() as stack:
             launcher = self._create_launcher(stack)
             self._print(f"# {self._describe_setup(launcher.platform)}")
             if launcher.emulated is not None:
                 self._print("# Each command is started once per emulated host, with torchrun's variables.")
-            for state in self._list_pending(launcher.platform, self._needs_computed_times(launcher)):
+            for state in self._list_pending_runs(
+                launcher.platform, self._must_estimate_transfer_times(launcher)
+            ):
                 self._print(shlex.join(launcher.command(self._build_script_command(state))))
 
     def _print(self, text: str) -> None:
         self.console.out(text, highlight=False)
 
-    def _note_edited_copies(self) -> None:
-        """Print a note if the working folder has edited copies from ``init``, which are not used."""
+    def _warn_about_edited_scripts(self) -> None:
+        """Tell the user if ``./scripts`` holds an edited copy of the training script or recipe, because the
+        installed one is used instead.
+        """
         experiment = self.experiment
         advice = {catalog.TASKS[experiment.task].script: "launch it yourself and use `hf-decentral report`"}
         if experiment.recipe is None:
@@ -101,20 +105,22 @@ class Runner:
             ):
                 self._print(f"# Your {copy} differs from the installed one and is not used; {instead}.")
 
-    def _warn_of_wordnet(self, pending: Sequence[RunState]) -> None:
+    def _warn_if_wordnet_missing(self, pending: Sequence[RunFolderState]) -> None:
         if pending and self.experiment.task == "translation":
             warning = get_wordnet_warning(pending[0].settings.get("wordnet"))
             if warning:
                 self._print(f"# {warning}")
 
-    def _needs_computed_times(self, launcher: LocalLauncher) -> bool:
-        """Return whether times must be computed, because the requested link cannot be emulated."""
+    def _must_estimate_transfer_times(self, launcher: LocalLauncher) -> bool:
+        """Return whether transfer times must be estimated from the bytes sent, because the requested slow
+        link cannot be emulated.
+        """
         return self.experiment.link != "none" and launcher.emulated is None
 
     def _describe_setup(self, platform: str) -> str:
         return f"{self.experiment.recipe_file.stem}, {self.experiment.workers} workers on {platform}"
 
-    def _build_script_command(self, state: RunState) -> list[str]:
+    def _build_script_command(self, state: RunFolderState) -> list[str]:
         return [*self.experiment.script_command(state.job), *state.get_resume_flags()]
 
     def _create_launcher(self, stack: ExitStack) -> LocalLauncher:
@@ -136,11 +142,11 @@ class Runner:
             self._print(f"# No network can be emulated here. {str(error).splitlines()[0]}")
             return LocalLauncher(workers)
 
-    def _list_pending(self, platform: str, computed: bool = False) -> list[RunState]:
+    def _list_pending_runs(self, platform: str, estimated_times: bool = False) -> list[RunFolderState]:
         """Check the folders of all runs, and return those that still need training."""
         pending = []
-        for job in self.experiment.jobs(computed):
-            state = RunState(self.experiment, job, platform)
+        for job in self.experiment.jobs(estimated_times):
+            state = RunFolderState(self.experiment, job, platform)
             if self.reuse and not self.overwrite:
                 state.check_settings()
             if self.reuse and state.finished and not state.list_changed_settings():
@@ -149,38 +155,40 @@ class Runner:
                 pending.append(state)
         return pending
 
-    def _prepare_folder(self, state: RunState) -> None:
+    def _prepare_folder(self, state: RunFolderState) -> None:
         # The index must never describe a mix of old and new runs.
         (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
         state.prepare_folder(self.overwrite)
 
-    def _check_flags_and_data(self, pending: Sequence[RunState], offline: bool) -> None:
-        """Check variants' own flags before the baseline trains, and download what emulated hosts cannot."""
+    def _check_flags_and_data(self, pending: Sequence[RunFolderState], offline: bool) -> None:
+        """Run the training script with ``--prepare_only`` before any training, to validate per-variant flags
+        and to download data for emulated hosts, which are offline.
+        """
         own_flags = self.experiment.variant_flags
         distinct = {state.job.variant if state.job.variant in own_flags else "": state for state in pending}
         for name, state in distinct.items():
-            if name or (offline and _may_need_hub(state)):
+            if name or (offline and _may_download_from_hub(state)):
                 log = state.job.folder / LOG
                 files.check_writable(log)
                 self._print(f"# Checking flags and preparing data; see {log}")
                 launchers.prepare(self.experiment.script_command(state.job), log)
 
-    def _train(self, state: RunState, launcher: LocalLauncher) -> None:
+    def _launch_training_run(self, state: RunFolderState, launcher: LocalLauncher) -> None:
         self._prepare_folder(state)
         launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
         with _show_progress(self.console, state):
             launcher.run(self._build_script_command(state), state.job.folder / LOG)
 
     @property
-    def _cluster_platform(self) -> str:
+    def _cluster_description(self) -> str:
         return f"{self.experiment.hosts} hosts"
 
-    def _build_cluster_script(self, pending: Sequence[RunState]) -> str:
+    def _build_cluster_script(self, pending: Sequence[RunFolderState]) -> str:
         commands = [self._build_script_command(state) for state in pending]
         return launchers.build_cluster_script(commands, self.experiment.workers, self.experiment.hosts)
 
     def _run_on_cluster(self) -> None:
-        pending = self._list_pending(self._cluster_platform)
+        pending = self._list_pending_runs(self._cluster_description)
         for state in pending:
             self._prepare_folder(state)
         script, path = self._build_cluster_script(pending), self.experiment.output_dir / COMMANDS
@@ -190,9 +198,9 @@ class Runner:
                 f"{script}\n# Saved as {path}. Afterwards repeat this command to continue or to report."
             )
         else:
-            self._write_report(self._describe_setup(self._cluster_platform), computed=False)
+            self._write_report(self._describe_setup(self._cluster_description), estimated_times=False)
 
-    def _write_report(self, about: str, computed: bool) -> None:
+    def _write_report(self, about: str, estimated_times: bool) -> None:
         """Print the comparison of the finished runs, and write its index, JSON and plot."""
         output, jobs, link = self.experiment.output_dir, self.experiment.jobs(), self.experiment.link
         groups = []
@@ -202,8 +210,8 @@ class Runner:
             groups.append(
                 (catalog.get_variant(name).label.replace("{optim}", _OPTIMIZERS.get(optim, optim)), folders)
             )
-        report.write_index(
-            output, groups, about=about, link=link, computed=computed, with_paper=self.with_paper
+        report.write_experiment_index(
+            output, groups, about=about, link=link, computed=estimated_times, with_paper=self.with_paper
         )
         comparison = report.load([output])
         files.write_json(self.json, comparison.as_dict())
@@ -218,13 +226,13 @@ class Runner:
         self._print(f"logs and models: {output}")
 
 
-def _may_need_hub(state: RunState) -> bool:
+def _may_download_from_hub(state: RunFolderState) -> bool:
     named = any(name in state.settings for name in ("model", "dataset", "dataset_name"))
     return named or not state.settings.get("tokenizer", "bpe:").startswith("bpe:")
 
 
 @contextmanager
-def _show_progress(console: Console, state: RunState) -> Iterator[None]:
+def _show_progress(console: Console, state: RunFolderState) -> Iterator[None]:
     """Show a progress bar that follows the run's metrics.jsonl."""
     folder, steps = state.job.folder, state.settings.get("max_steps", "")
     name = TextColumn("{task.description:<22}", markup=False)
@@ -239,9 +247,10 @@ def _show_progress(console: Console, state: RunState) -> Iterator[None]:
 
 @contextmanager
 def follow_progress(folder: Path, update: Callable[..., None]) -> Iterator[None]:
-    """Call ``update(completed=steps)`` regularly while a run logs to this folder, and once afterwards.
+    """Return a context that polls the metrics.jsonl in ``folder`` and calls ``update(completed=steps)``,
+    regularly and once on exit.
 
-    A run with a time limit also passes ``total``, its current estimate.
+    For a run with a time limit it also passes ``total``, the estimated number of steps.
     """
     ended = Event()
 

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from hf_decentral.experiments import paper
 from hf_decentral.experiments.compare import TIME_TO_LOSS, compute_loss_gap, ties_with_baseline
-from hf_decentral.experiments.results import FinishedRun, Method, as_methods
+from hf_decentral.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
 
 _MISSING = "–"
 
@@ -51,7 +51,7 @@ _WITHOUT_TRAINING = ("bleu", "bleu_p_value", "meteor", "meteor_p_value", "val_lo
 _TIMES = ("seconds", "step_seconds")
 
 
-def format_cell(method: Method, key: str) -> str:
+def format_cell(method: MethodRuns, key: str) -> str:
     """Format one value of a method, as mean ± standard deviation where seeds differ."""
     row, values, first = ROWS[key], method.values(key), method.runs[0]
     if not values or (not first.trained and key not in _WITHOUT_TRAINING):
@@ -69,8 +69,8 @@ def _format_mean_and_sd(row: RowFormat, mean: float, sd: float | None) -> str:
     return " ± ".join(format(value * row.scale, row.format) for value in ((mean, sd) if sd else (mean,)))
 
 
-def _format_heading(key: str, computed: bool) -> str:
-    return ROWS[key].heading + (" (computed)" if computed and key in _TIMES else "")
+def _format_heading(key: str, estimated_times: bool) -> str:
+    return ROWS[key].heading + (" (computed)" if estimated_times and key in _TIMES else "")
 
 
 def _build_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
@@ -82,9 +82,9 @@ def _build_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Tabl
     return result
 
 
-def table(runs: Sequence[FinishedRun | Method], computed: bool = False) -> Table:
+def table(runs: Sequence[FinishedRun | MethodRuns], computed: bool = False) -> Table:
     """Return a table with one column per method; ``computed`` marks its times as not measured."""
-    methods = as_methods(runs)
+    methods = wrap_as_method_runs(runs)
     rows = []
     for key in ROWS:
         # The time to a loss is only in the JSON: a method as good as the baseline misses it every other time.
@@ -92,26 +92,30 @@ def table(runs: Sequence[FinishedRun | Method], computed: bool = False) -> Table
             rows.append([_format_heading(key, computed), *(format_cell(method, key) for method in methods)])
             if key == "val_loss" and len(methods) > 1:
                 rows.append(
-                    ["  against the baseline", "", *(_format_gap(each, methods[0]) for each in methods[1:])]
+                    [
+                        "  against the baseline",
+                        "",
+                        *(_format_loss_gap(each, methods[0]) for each in methods[1:]),
+                    ]
                 )
     return _build_table(["", *(method.label for method in methods)], rows)
 
 
-def _format_gap(method: Method, baseline: Method) -> str:
+def _format_loss_gap(method: MethodRuns, baseline: MethodRuns) -> str:
     gap = compute_loss_gap(method, baseline)
     if gap is None:
         return _MISSING
     return "level" if ties_with_baseline(method, baseline) else f"{100 * gap:+.1f} %"
 
 
-def build_paper_table(methods: Sequence[Method], computed: bool = False) -> Table:
+def build_paper_table(methods: Sequence[MethodRuns], estimated_times: bool = False) -> Table:
     """Return a table of our results next to the published ones."""
     rows = [
         [
-            f"{_format_heading(figure.metric, computed)}, {method.label}",
+            f"{_format_heading(figure.metric, estimated_times)}, {method.label}",
             format_cell(method, figure.metric),
             _format_mean_and_sd(ROWS[figure.metric], figure.mean, figure.sd),
         ]
-        for method, figure in paper.match_figures(methods)
+        for method, figure in paper.match_published_results(methods)
     ]
     return _build_table(["", "here", "paper*"], rows)

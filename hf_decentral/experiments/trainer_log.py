@@ -18,7 +18,9 @@ _COLUMNS = {
 
 
 class MetricsLog(StepTimer):
-    """Times the steps, and writes a line for every log entry, validation and checkpoint."""
+    """A Trainer callback that times steps and appends a line to metrics.jsonl for every log entry, validation
+    and checkpoint.
+    """
 
     def begin(self, args: Any, state: Any) -> None:
         """Start metrics.jsonl; a resumed run keeps the lines and totals up to its checkpoint."""
@@ -27,20 +29,22 @@ class MetricsLog(StepTimer):
             self.meter.resume(truncate_metrics(Path(args.output_dir), state.global_step))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Start metrics.jsonl."""
+        """Create metrics.jsonl, or truncate it to the checkpoint from which the run resumes."""
         self.begin(args, state)
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Write a training or validation loss."""
+        """Append the logged training or validation loss to metrics.jsonl."""
         values = {_COLUMNS[name]: value for name, value in kwargs["logs"].items() if name in _COLUMNS}
         if values:
-            self._append_line(args, state, values)
+            self._append_metrics_line(args, state, values)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Write the totals of time and bytes, from which a resumed run continues counting."""
-        self._append_line(args, state, {})
+        """Append the elapsed time and sent bytes to metrics.jsonl, so that a resumed run continues counting
+        from them.
+        """
+        self._append_metrics_line(args, state, {})
 
-    def _append_line(self, args: Any, state: Any, values: Mapping[str, Any]) -> None:
+    def _append_metrics_line(self, args: Any, state: Any, values: Mapping[str, Any]) -> None:
         if state.is_world_process_zero:
             line = {"step": state.global_step, **self.meter.totals(), **values}
             append_metrics(Path(args.output_dir), line)

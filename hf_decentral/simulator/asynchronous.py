@@ -12,9 +12,14 @@ from torch import Tensor
 
 from hf_decentral.errors import out_of_range
 from hf_decentral.simulator import footprint, per_worker, shards
-from hf_decentral.simulator.event_rules import EventRule, Server, parse_rule
-from hf_decentral.simulator.gradients import Gradients, stack_parameters
-from hf_decentral.simulator.lockstep import average_finite, build_plan, make_arguments, make_non_finite_error
+from hf_decentral.simulator.event_rules import AsyncMessagingAlgorithm, ParameterServer, parse_rule
+from hf_decentral.simulator.gradients import WorkerGradientComputer, stack_parameters
+from hf_decentral.simulator.lockstep import (
+    average_finite_losses,
+    build_gossip_plan,
+    make_decentralize_arguments,
+    make_non_finite_error,
+)
 from hf_decentral.simulator.members import Members, find_neighbours
 from hf_decentral.simulator.pairs import Pairs, Replicas
 from hf_decentral.simulator.results import Setup, compute_consensus_distance, evaluate, make_optimizer_factory
@@ -25,9 +30,15 @@ DEFAULT_CLUSTER = Cluster("gaussian(1, 0.1)")
 """The compute times used if no cluster is given."""
 
 
-def _build_graph(setup: Setup) -> Topology:
-    """Return the topology without the algorithm's period; refuse a schedule, which no event rule follows."""
-    graph: Topology = make_arguments(replace(setup, algorithm=replace(setup.algorithm, period=1)))["topology"]
+def _build_neighbour_topology(setup: Setup) -> Topology:
+    """Return the topology that defines each worker's neighbours, ignoring the algorithm's communication
+    period.
+
+    Raise if it has a step-based schedule, since asynchronous workers share no step count.
+    """
+    graph: Topology = make_decentralize_arguments(
+        replace(setup, algorithm=replace(setup.algorithm, period=1))
+    )["topology"]
     if graph.least or graph.phases or "every(" in graph.name.replace("every(1,", ""):
         expected = f"one without a schedule: {setup.algorithm} has no global step to follow it by"
         advice = "name a graph such as 'ring'; for local steps use swarm_sgd with a period"
@@ -36,29 +47,33 @@ def _build_graph(setup: Setup) -> Topology:
 
 
 class Asynchronous:
-    """An asynchronous run, with the interface of :class:`~hf_decentral.simulator.lockstep.Simulation`.
+    """A simulated asynchronous run, with the interface of
+    :class:`~hf_decentral.simulator.lockstep.Simulation`.
 
-    One step is as much work as a synchronous one: ``W`` local steps, by whichever workers finish first.
+    One step is as much work as a synchronous one: as many local steps as there are workers, taken by
+    whichever finish first.
     """
 
     def __init__(self, setup: Setup, chunk: int | None = None, cluster: Cluster | None = None) -> None:
         self.setup = setup
         problem, workers, optimizer = setup.problem, setup.workers, make_optimizer_factory(setup.algorithm)
-        arguments = make_arguments(setup)
+        arguments = make_decentralize_arguments(setup)
         self.topology = arguments["topology"]
         averaging = arguments["averaging"]
         rule, settings = (None, ()) if averaging == "plain" else parse_rule(averaging)
-        graph = _build_graph(setup) if rule else self.topology
-        footprint.check_memory(problem.model, optimizer, build_plan({**arguments, "averaging": "plain"}))
+        graph = _build_neighbour_topology(setup) if rule else self.topology
+        footprint.check_memory(
+            problem.model, optimizer, build_gossip_plan({**arguments, "averaging": "plain"})
+        )
         self.done = self.skipped = 0
         self.between_steps = True
         self.params = stack_parameters(problem.model, workers)  # views of one ``[W, P]``
         self._x = torch.cat([p.detach().flatten(1) for p in self.params.values()], 1)
         self._shapes = {name: p.shape[1:] for name, p in self.params.items()}
-        for name, rows in self._unflatten(self._x).items():
+        for name, rows in self._unflatten_parameters(self._x).items():
             self.params[name].data = rows
         self._shards = shards.split_samples(problem, workers, setup.skew, setup.seed)
-        self.gradients = Gradients(problem, self.params, self._shards, setup.batch, chunk)
+        self.gradients = WorkerGradientComputer(problem, self.params, self._shards, setup.batch, chunk)
         self._optimizer = per_worker.PerWorkerOptimizer(self.params, problem.model, optimizer)
         message = self._x[0].numel() * self._x.element_size()
         members = setup.members or Members(workers)
@@ -73,7 +88,7 @@ class Asynchronous:
         self._replicas = Replicas(
             self._x, self._compute_flat_gradients, self._apply_gradient, self._optimizer.reset_worker
         )
-        if isinstance(self._pairs, EventRule):
+        if isinstance(self._pairs, AsyncMessagingAlgorithm):
             self._pairs.attach_replicas(
                 self._replicas, graph, setup.algorithm.period, self._find_layer_slices()
             )
@@ -81,18 +96,20 @@ class Asynchronous:
         self._loss: float | None = None
         self._losses: list[float] = []
 
-    def compute(self) -> float:
-        """Return the mean training loss of the present workers in the last step, or before the first."""
+    def compute_train_loss(self) -> float:
+        """Return the workers' mean training loss in the last step; before the first step, the initial
+        loss.
+        """
         if self._loss is None:
             workers = [w for w in range(self.setup.workers) if w not in self._pairs.absent]
             losses, _, _ = self._compute_gradients(
-                self._get_present_parameters(), workers, [0] * len(workers)
+                self._get_live_worker_parameters(), workers, [0] * len(workers)
             )
-            self._loss = average_finite(losses)
+            self._loss = average_finite_losses(losses)
         return self._loss
 
     def step(self) -> None:
-        """Run the event loop for ``W`` more local steps."""
+        """Run the event loop for as many more local steps as there are workers."""
         self.between_steps = False
         self._losses.clear()
         self._pairs.drive(self._replicas, updates=self._pairs.updates + self.setup.workers)
@@ -108,7 +125,7 @@ class Asynchronous:
 
     @property
     def seconds(self) -> float:
-        """The virtual time so far."""
+        """The simulated wall-clock time so far, in seconds."""
         return self._pairs.seconds
 
     @property
@@ -117,13 +134,21 @@ class Asynchronous:
         return self._pairs.sent_bytes
 
     def evaluate(self) -> tuple[float, float | None]:
-        """Return validation loss and accuracy of the server's model if any, else of the workers' mean."""
-        x = self._pairs.model[None] if isinstance(self._pairs, Server) else self._get_present_parameters()
-        return evaluate(self.setup.problem, {name: p.mean(0) for name, p in self._unflatten(x).items()})
+        """Return the validation loss and accuracy of the parameter server's model if there is one, else of
+        the workers' mean model.
+        """
+        x = (
+            self._pairs.model[None]
+            if isinstance(self._pairs, ParameterServer)
+            else self._get_live_worker_parameters()
+        )
+        return evaluate(
+            self.setup.problem, {name: p.mean(0) for name, p in self._unflatten_parameters(x).items()}
+        )
 
-    def distance(self) -> float:
-        """Return the consensus distance of the present workers."""
-        return compute_consensus_distance([self._get_present_parameters()])
+    def measure_consensus_distance(self) -> float:
+        """Return the consensus distance: the RMS distance of the live workers' parameters from their mean."""
+        return compute_consensus_distance([self._get_live_worker_parameters()])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the run; its tensors are not copied."""
@@ -147,19 +172,21 @@ class Asynchronous:
         self._pairs.load_state_dict(state["pairs"])
         self.done, self.skipped, self._loss = state["done"], state["skipped"], state["loss"]
 
-    def _get_present_parameters(self) -> Tensor:
-        """Return the parameters of the present workers, ``[K, P]``."""
+    def _get_live_worker_parameters(self) -> Tensor:
+        """Return the flat parameters of the live workers, ``[workers, parameters]``."""
         absent = self._pairs.absent
         return self._x[[w for w in range(self.setup.workers) if w not in absent]] if absent else self._x
 
     def _find_layer_slices(self) -> list[slice]:
-        """Return the columns of each module's parameters."""
+        """Return, for each layer, the slice of the flat parameter vector that holds its parameters."""
         modules = groupby(self._shapes, lambda name: name.rpartition(".")[0])
         sizes = [sum(self._shapes[name].numel() for name in names) for _, names in modules]
         return [slice(*ends) for ends in pairwise(accumulate(filter(None, sizes), initial=0))]
 
-    def _unflatten(self, x: Tensor) -> dict[str, Tensor]:
-        """Return views of the flat parameters ``[K, P]`` by name, each ``[K, *shape]``."""
+    def _unflatten_parameters(self, x: Tensor) -> dict[str, Tensor]:
+        """Split flat parameters ``[workers, parameters]`` into views ``[workers, *shape]``, by parameter
+        name.
+        """
         parts = torch.split(x, [shape.numel() for shape in self._shapes.values()], 1)
         return {
             name: part.view(len(x), *shape)
@@ -167,7 +194,9 @@ class Asynchronous:
         }
 
     def _compute_flat_gradients(self, x: Tensor, workers: Sequence[int], steps: Sequence[int]) -> Tensor:
-        """Return the workers' flat gradients ``[K, P]``; a row of NaN marks one that is to be skipped."""
+        """Return one flat gradient per given worker; a non-finite one becomes a row of NaN, so that its step
+        is skipped.
+        """
         losses, grads, bad = self._compute_gradients(x, workers, steps)
         self.skipped += len(bad)
         self._losses += losses[losses.isfinite()].tolist()
@@ -178,10 +207,14 @@ class Asynchronous:
     def _compute_gradients(
         self, x: Tensor, workers: Sequence[int], steps: Sequence[int]
     ) -> tuple[Tensor, dict[str, Tensor], list[int]]:
-        """Compute losses and gradients on each worker's batch for its own step; see ``compute_at``."""
+        """Return the given workers' losses and gradients, each on the batch of its own step count, and the
+        rows that are not finite.
+        """
         batches = {step: self._shards.draw_batch(step, self.setup.batch) for step in set(steps)}
         samples = torch.stack([batches[step][w] for w, step in zip(workers, steps, strict=True)])
-        losses, grads, bad = self.gradients.compute_at(self._unflatten(x), samples, (*workers, *steps))
+        losses, grads, bad = self.gradients.compute_gradients_at(
+            self._unflatten_parameters(x), samples, (*workers, *steps)
+        )
         if bad and not self.setup.skip:
             raise make_non_finite_error([workers[k] for k in bad], self.setup.workers, self.done)
         return losses, grads, bad
@@ -189,8 +222,8 @@ class Asynchronous:
     def _apply_gradient(self, worker: int, gradient: Tensor) -> None:
         if gradient[0].isnan():
             return  # skipped: the worker and its optimizer do not change
-        for name, part in self._unflatten(gradient.unsqueeze(0)).items():
+        for name, part in self._unflatten_parameters(gradient.unsqueeze(0)).items():
             grad = self.params[name].grad
             if grad is not None:
                 grad[worker].copy_(part[0])
-        self._optimizer.step_row(worker)
+        self._optimizer.step_worker(worker)

@@ -61,7 +61,7 @@ class Problem:
 
     @property
     def samples(self) -> int:
-        """Number of training samples, ``N``."""
+        """The number of training samples."""
         return len(self.train[0])
 
     @cached_property
@@ -80,9 +80,11 @@ class Problem:
 _HASH_CHUNK_BYTES = 1 << 26  # copied at once
 
 
-def hash_tensors(tensors: Iterable[Tensor], about: object = "") -> str:
-    """Return a hash of the tensors' dtypes, shapes and values, and of the text of ``about``."""
-    digest = hashlib.sha256(describe_object(about).encode())
+def hash_tensors(tensors: Iterable[Tensor], extra: object = "") -> str:
+    """Return a short hash of the tensors' dtypes, shapes and values, together with the string form of
+    ``extra``.
+    """
+    digest = hashlib.sha256(describe_object_stably(extra).encode())
     for tensor in tensors:
         digest.update(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
         # Hash in chunks: the data may be overlapping views, which become large when copied.
@@ -92,18 +94,19 @@ def hash_tensors(tensors: Iterable[Tensor], about: object = "") -> str:
     return digest.hexdigest()[:12]
 
 
-def describe_object(about: object) -> str:
-    """Return an object's text without memory addresses; for a function, include its bytecode.
+def describe_object_stably(obj: object) -> str:
+    """Return a string that identifies an object across runs: its ``str`` without memory addresses, plus the
+    bytecode of a function.
 
     Checkpoints store this for the loss and the model. Renaming a built-in loss, a model's class or its
     submodules, or editing a loss's docstring, therefore invalidates them.
     """
-    code = getattr(about, "__code__", None)
+    code = getattr(obj, "__code__", None)
     body = "" if code is None else f" {code.co_code.hex()} {code.co_names} {code.co_consts}"
-    return re.sub(r" at 0x[0-9a-fA-F]+", "", f"{about}{body}")
+    return re.sub(r" at 0x[0-9a-fA-F]+", "", f"{obj}{body}")
 
 
-def get_first_line(error: Exception) -> str:
+def get_error_summary(error: Exception) -> str:
     """Return the first line of an error's message, or its type if the message is empty."""
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 

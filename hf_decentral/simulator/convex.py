@@ -14,7 +14,7 @@ DIRECTIONS, GROUPS = 8, 10  # of the samples of quadratics
 SAMPLES = 8000
 
 
-def build_logistic(
+def build_logistic_problem(
     dim: int = 32,
     seed: int = 0,
     *,
@@ -58,10 +58,12 @@ def build_logistic(
 
 
 class Diagonal(nn.Module):
-    """A model whose output ``sqrt(a) * (x - z B)``, squared and halved, is a quadratic with curvature ``a``.
+    """The model of the quadratic problem: its only parameter is a vector ``x``, and it outputs the distance
+    from a sample's target, scaled in each dimension.
 
-    The targets ``z B`` of samples ``z`` lie in a low-dimensional subspace, so a sample is only a few values
-    and the data stay small even for a million parameters.
+    The output is ``sqrt(a) * (x - z B)``; squared and halved, that is a quadratic with curvature ``a``. The
+    targets ``z B`` of samples ``z`` lie in a low-dimensional subspace, so a sample is only a few values and
+    the data stay small even for a million parameters.
 
     Args:
         start: the initial ``x``, ``[dim]``.
@@ -83,13 +85,13 @@ class Diagonal(nn.Module):
         return (self.x - samples @ self.basis) * self.root
 
 
-# Checkpoints store this function's name and docstring; see `describe_object`.
+# Checkpoints store this function's name and docstring; see `describe_object_stably`.
 def weighted(outputs: Tensor, weights: Tensor) -> Tensor:
     """``mean_i w_i ||outputs_i||^2 / 2``: sample ``i`` has the curvature of the model times ``w_i``."""
     return 0.5 * (outputs.square().sum(-1) * weights).mean()
 
 
-def build_quadratic(
+def build_quadratic_problem(
     dim: int = 100,
     seed: int = 0,
     *,
@@ -101,7 +103,8 @@ def build_quadratic(
     batch: int = 1,
     dtype: torch.dtype = torch.float32,
 ) -> Problem:
-    """Build the quadratic ``f(x) = mean_i w_i sum_d a_d (x_d - t_id)^2 / 2`` over samples ``i``.
+    """Build a synthetic quadratic problem with a known optimum. The loss of parameters ``x`` is
+    ``mean_i w_i sum_d a_d (x_d - t_id)^2 / 2``, for sample weights ``w``, curvatures ``a`` and targets ``t``.
 
     Its minimum is at the weighted mean of the targets ``t_i``. Samples come from :data:`GROUPS` groups, in
     which workers with skewed shards differ.
@@ -128,19 +131,20 @@ def build_quadratic(
     weights = (unequal ** torch.linspace(-0.5, 0.5, GROUPS, dtype=torch.float64))[groups]
     start = torch.randn(dim, generator=torch.Generator().manual_seed(seed + 1), dtype=torch.float64)
     curvature = torch.logspace(0, 1, dim, base=1 / condition, dtype=torch.float64)
-    valid, optimum = _compress_samples(z, weights, basis, curvature)
+    valid, optimum = _build_equivalent_validation_set(z, weights, basis, curvature)
     model = Diagonal(start.to(dtype), basis.to(dtype), curvature.to(dtype))
     train, valid = ((points.to(dtype), own.to(dtype)) for points, own in ((z, weights), valid))
     return Problem("quadratic", model, weighted, train, valid, batch, optimum, groups)
 
 
-def _compress_samples(
+def _build_equivalent_validation_set(
     z: Tensor, weights: Tensor, basis: Tensor, curvature: Tensor
 ) -> tuple[tuple[Tensor, Tensor], float]:
-    """Return a few samples that give the same ``f(x)`` as all for every ``x``, and the minimum of ``f``.
+    """Return a small validation set with exactly the same quadratic loss as all samples, and the minimum of
+    that loss.
 
-    ``f`` depends only on the samples' weighted mean and covariance, which two points on each principal axis
-    reproduce.
+    The loss depends only on the samples' weighted mean and covariance, which two points on each principal
+    axis reproduce.
     """
     share = weights / weights.sum()
     mean = share @ z

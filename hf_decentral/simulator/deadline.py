@@ -23,13 +23,17 @@ class DeadlineCluster(Cluster):
         return np.minimum(super().seconds(workers, step, seed), self.deadline)
 
     def count_finished_samples(self, setup: Setup, step: int) -> list[int]:
-        """Return how many samples of its batch each worker finishes."""
+        """Return how many samples of its batch each worker finishes before the deadline."""
         shares = np.minimum(1, self.deadline / super().seconds(setup.workers, step, setup.seed))
         return [int(share * setup.batch + 1e-9) for share in shares]  # 0.1 / 0.3 of 3 samples is one
 
 
 def with_deadline(cluster: Cluster | None, deadline: float | None, setup: Setup) -> Cluster | None:
-    """Return the cluster with the given deadline or the algorithm's own; refuse an unusable one."""
+    """Return the cluster with each step's compute time capped at ``deadline``, or at the algorithm's default
+    deadline if it has one.
+
+    Raise if the deadline cannot apply to this run.
+    """
     if deadline is None:
         if cluster is None or not setup.algorithm.deadline:
             return cluster

@@ -7,24 +7,31 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from hf_decentral.simulator.gradients import Gradients
+from hf_decentral.simulator.gradients import WorkerGradientComputer
 
 
 def measure_diagnostics(
-    gradients: Gradients, x: Mapping[str, Tensor], own: Tensor, lr: float
+    gradients: WorkerGradientComputer, x: Mapping[str, Tensor], worker_samples: Tensor, lr: float
 ) -> dict[str, float | None]:
-    """Return the diagnostics of a ``Point``, for parameters ``[K, *shape]`` and samples ``[K, batch]``."""
+    """Measure how the workers' disagreement affects training: return sharpness, SAM error, effective learning
+    rate and gossip noise.
+
+    ``x`` holds parameters ``[workers, *shape]``, and ``worker_samples`` each worker's sample indices
+    ``[workers, batch]``.
+    """
 
     def mean_at(scale: float, samples: Tensor) -> tuple[float, Tensor]:
         # The same seed in every call, so that dropout cancels in the differences.
         params = {name: p.mean(0).lerp(p, scale) for name, p in x.items()}
-        losses, grads, _ = gradients.compute_at(params, samples, ())
+        losses, grads, _ = gradients.compute_gradients_at(params, samples, ())
         return float(losses.double().mean()), torch.cat([g.mean(0).flatten() for g in grads.values()])
 
-    drawn = torch.randperm(own.numel(), generator=torch.Generator().manual_seed(0))[: own.shape[1]]
-    shared = own.flatten()[drawn].expand_as(own)
+    drawn = torch.randperm(worker_samples.numel(), generator=torch.Generator().manual_seed(0))[
+        : worker_samples.shape[1]
+    ]
+    shared = worker_samples.flatten()[drawn].expand_as(worker_samples)
     (loss, gradient), (central_loss, _), (_, mirrored) = (mean_at(s, shared) for s in (1.0, 0.0, -1.0))
-    actual, central = (mean_at(scale, own)[1].double() for scale in (1.0, 0.0))
+    actual, central = (mean_at(scale, worker_samples)[1].double() for scale in (1.0, 0.0))
     return {
         "sharpness": loss - central_loss,
         "sam_error": float((gradient - mirrored).norm()) / 2,

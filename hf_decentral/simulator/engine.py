@@ -17,13 +17,13 @@ from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import problems
 from hf_decentral.simulator.asynchronous import Asynchronous
-from hf_decentral.simulator.base import Problem, describe_object, hash_tensors
+from hf_decentral.simulator.base import Problem, describe_object_stably, hash_tensors
 from hf_decentral.simulator.deadline import with_deadline
 from hf_decentral.simulator.diagnostics import measure_diagnostics
 from hf_decentral.simulator.lockstep import Simulation
 from hf_decentral.simulator.members import Members
 from hf_decentral.simulator.results import Point, Run, Setup
-from hf_decentral.simulator.save import Checkpoint, defer_interrupt
+from hf_decentral.simulator.save import SimulationCheckpoint, defer_interrupt
 from hf_decentral.timing import Cluster
 from hf_decentral.topology.base import Topology
 
@@ -36,7 +36,7 @@ _NOT_COMPARED = ("summary", "source", "deadline")
 Times = Mapping[int, float] | None
 
 
-class Changes(TypedDict, total=False):
+class AlgorithmOverrides(TypedDict, total=False):
     """Overrides of an algorithm's settings; None keeps the algorithm's own."""
 
     lr: float | None
@@ -65,7 +65,7 @@ def simulate(
     save: Path | None = None,
     deadline: float | None = None,
     diagnostics: bool = False,
-    **changes: Unpack[Changes],
+    **changes: Unpack[AlgorithmOverrides],
 ) -> Run:
     """Train with many workers in this process, using the code of real training; return a :class:`Run`.
 
@@ -91,7 +91,7 @@ def simulate(
     every = max(1, steps // DEFAULT_POINTS) if record is None else record
     _check_arguments({"workers": workers, "steps": steps, "batch": size, "record": every}, seed, nan)
     algorithm = _build_algorithm(algorithm, changes)
-    members = _build_members(deaths, joins, workers, steps, algorithm)
+    members = _build_membership_schedule(deaths, joins, workers, steps, algorithm)
     hosts, skip = None if cluster is None else cluster.hosts, nan == "skip"
     setup = Setup(problem, algorithm, topology, workers, size, seed, skew, skip, hosts, members, diagnostics)
     return _run_simulation(setup, with_deadline(cluster, deadline, setup), steps, every, progress, save)
@@ -106,7 +106,9 @@ def _run_simulation(
     save: Path | None,
 ) -> Run:
     """Run the simulation, resuming from ``save`` if that file exists."""
-    checkpoint = None if save is None else Checkpoint(save, _describe_run(setup, steps, record, cluster))
+    checkpoint = (
+        None if save is None else SimulationCheckpoint(save, _describe_run(setup, steps, record, cluster))
+    )
     state = None if checkpoint is None else checkpoint.load()
     if state is not None and "run" in state:
         return Run(**{**state["run"], "points": tuple(Point(**point) for point in state["run"]["points"])})
@@ -119,7 +121,7 @@ def _run_simulation(
         points = [Point(**point) for point in state["points"]]
         del state
     seconds = _run_steps(
-        simulation, _iterate_steps(simulation, steps, record, points), points, progress, checkpoint
+        simulation, _iterate_timed_steps(simulation, steps, record, points), points, progress, checkpoint
     )
     run = Run(
         problem=setup.problem.name,
@@ -142,10 +144,10 @@ def _run_simulation(
 
 def _run_steps(
     simulation: Simulation | Asynchronous,
-    taken: Iterator[float],
+    step_iterator: Iterator[float],
     points: list[Point],
     progress: Callable[[int], None] | None,
-    checkpoint: Checkpoint | None,
+    checkpoint: SimulationCheckpoint | None,
 ) -> list[float]:
     """Take the remaining steps and return their durations; on Ctrl-C, write a checkpoint first."""
 
@@ -156,11 +158,11 @@ def _run_steps(
     seconds, immediate = [], nullcontext[Callable[[], None]](lambda: None)
     try:
         with immediate if checkpoint is None else defer_interrupt() as raise_if_interrupted:
-            for duration in taken:
+            for duration in step_iterator:
                 seconds.append(duration)
                 if progress is not None:
                     progress(simulation.done)
-                if checkpoint is not None and checkpoint.due:
+                if checkpoint is not None and checkpoint.is_write_due:
                     write()
                 raise_if_interrupted()
     except KeyboardInterrupt:
@@ -170,22 +172,22 @@ def _run_steps(
     return seconds
 
 
-def _iterate_steps(
+def _iterate_timed_steps(
     simulation: Simulation | Asynchronous, steps: int, record: int, points: list[Point]
 ) -> Iterator[float]:
     """Take one step at a time and yield its duration; append a measurement every ``record`` steps."""
     while True:
         begun = perf_counter()
-        train_loss = simulation.compute()
+        train_loss = simulation.compute_train_loss()
         computed = perf_counter() - begun
         step = simulation.done
         # A run that was stopped after a measurement has it already.
         if (step % record == 0 or step == steps) and not (points and points[-1].step == step):
             loss, accuracy = simulation.evaluate()
             # The distance first: it waits for the messages in flight, whose bytes are then known.
-            distance = simulation.distance()
+            distance = simulation.measure_consensus_distance()
             sent, clock = simulation.sent_bytes, simulation.seconds
-            extra = _measure_present_workers(simulation) if simulation.setup.diagnostics else {}
+            extra = _measure_live_worker_diagnostics(simulation) if simulation.setup.diagnostics else {}
             points.append(Point(step, train_loss, loss, accuracy, distance, sent, clock, **extra))
         if step == steps:
             return
@@ -194,18 +196,18 @@ def _iterate_steps(
         yield computed + perf_counter() - begun
 
 
-def _measure_present_workers(simulation: Simulation | Asynchronous) -> dict[str, float | None]:
+def _measure_live_worker_diagnostics(simulation: Simulation | Asynchronous) -> dict[str, float | None]:
     setup, gradients = simulation.setup, simulation.gradients
     present = sorted(set(range(setup.workers)) - simulation.absent)
     x = {name: p.detach()[present] for name, p in simulation.params.items()}
     return measure_diagnostics(
-        gradients, x, gradients.draw_samples(simulation.done)[present], setup.algorithm.lr
+        gradients, x, gradients.draw_sample_indices(simulation.done)[present], setup.algorithm.lr
     )
 
 
-def _build_algorithm(given: str | Algorithm, changes: Changes) -> Algorithm:
-    if unknown := changes.keys() - Changes.__annotations__.keys():
-        raise unknown_name("setting of an algorithm", min(unknown), Changes.__annotations__)
+def _build_algorithm(given: str | Algorithm, changes: AlgorithmOverrides) -> Algorithm:
+    if unknown := changes.keys() - AlgorithmOverrides.__annotations__.keys():
+        raise unknown_name("setting of an algorithm", min(unknown), AlgorithmOverrides.__annotations__)
     algorithm = algorithms.build(given) if isinstance(given, str) else given
     if (delay := changes.get("delay")) is not None:
         if algorithm.alone:
@@ -225,10 +227,10 @@ def _check_arguments(counts: dict[str, int], seed: int, nan: str) -> None:
         raise unknown_name("NaN policy", nan, NAN)
 
 
-def _build_members(
+def _build_membership_schedule(
     deaths: Times, joins: Times, workers: int, steps: int, algorithm: Algorithm
 ) -> Members | None:
-    """Return the schedule of deaths and joins, or None if there are none."""
+    """Return the schedule by which workers leave (``deaths``) and join the run, or None if none do."""
     if not deaths and not joins:
         return None
     members = Members(workers, deaths or {}, joins or {})
@@ -242,13 +244,13 @@ def _build_members(
 
 
 def _describe_run(setup: Setup, steps: int, record: int, cluster: Cluster | None) -> dict[str, Any]:
-    """Return the settings that determine a run; its checkpoint must have the same."""
+    """Return all settings that affect a run's result, to check that a checkpoint belongs to the same run."""
     problem, algorithm, topology = setup.problem, setup.algorithm, setup.topology
     return {
         "problem": problem.name,
         "parameters": sum(p.numel() for p in problem.model.parameters()),
         "model and start": hash_tensors(problem.model.state_dict().values(), problem.model),
-        "loss": describe_object(problem.loss),
+        "loss": describe_object_stably(problem.loss),
         "samples": problem.samples,
         "data": problem.data_fingerprint,
         **{

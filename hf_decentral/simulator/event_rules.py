@@ -17,11 +17,14 @@ from hf_decentral.timing.links import Links
 from hf_decentral.topology.base import Topology
 
 BACKWARD_SHARE = 2 / 3  # of a step's compute time
-DELAYS = ("sublinear", "linear", "polynomial")  # how fast the delays of DecayingServer may grow
+DELAYS = ("sublinear", "linear", "polynomial")  # how fast the delays of DecayingLRParameterServer may grow
 
 
-class EventRule(Pairs):
-    """An event loop with one-way messages. Tensors in messages are shared, so never modify them."""
+class AsyncMessagingAlgorithm(Pairs):
+    """Base class of simulated asynchronous algorithms whose workers send one-way messages.
+
+    Tensors in messages are shared, so never modify them.
+    """
 
     # The attributes of a subclass to checkpoint; their names are stored as keys.
     saved_attributes: tuple[str, ...] = ()
@@ -29,7 +32,10 @@ class EventRule(Pairs):
     def attach_replicas(
         self, replicas: Replicas, topology: Topology, period: int, layers: Sequence[slice]
     ) -> None:
-        """Attach the replicas before :meth:`init_state`; ``layers`` are column slices in forward order."""
+        """Give the algorithm the workers' parameters and topology; call it before :meth:`init_state`.
+
+        ``layers`` are each layer's slice of the flat parameters, in forward order.
+        """
         self._replicas, self._x = replicas, replicas.x
         self._topology, self._period, self._layers = topology, period, layers
         hosts = list(self._cluster.hosts or range(len(self._x)))
@@ -42,15 +48,17 @@ class EventRule(Pairs):
         self._posted = self._sent = 0
 
     def init_state(self, *arguments: Any) -> None:
-        """Create the rule's state from its arguments, such as the 4 of ``server(4)``."""
+        """Initialize the algorithm's state from the arguments in its name, such as the 4 of ``server(4)``."""
 
     @property
     def sent_bytes(self) -> float:
-        """All bytes sent so far, a server's included, per worker."""
+        """The total bytes sent so far, a parameter server's included, divided by the number of workers."""
         return super().sent_bytes + self._sent / len(self._x)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the queue, the messages in flight and the rule's state; tensors are not copied."""
+        """Return the event queue, the messages in flight and the algorithm's state; tensors are not
+        copied.
+        """
         names = ("_busy", "_mail", "_posted", "_sent", *self.saved_attributes)
         return {**super().state_dict(), "rule": {name: getattr(self, name) for name in names}}
 
@@ -59,12 +67,14 @@ class EventRule(Pairs):
         super().load_state_dict(state)
         vars(self).update(state["rule"])
 
-    def _schedule_step(self, worker: int, computed: float) -> float:
+    def _schedule_step(self, worker: int, gradient_ready_at: float) -> float:
         # Messages overlap with one step at most; otherwise a slow link would queue them without bound.
-        return max(computed, math.nextafter(self._free_at[worker], math.inf))
+        return max(gradient_ready_at, math.nextafter(self._free_at[worker], math.inf))
 
     def _send(self, sender: int, receiver: int, values: Tensor, *extra: Any) -> None:
-        """Queue a message on the sender's uplink and the receiver's downlink."""
+        """Simulate sending ``values``: occupy the sender's uplink and the receiver's downlink, and schedule
+        the arrival.
+        """
         latency = self._links.pair_seconds(sender, receiver, 0)
         seconds = self._links.pair_seconds(sender, receiver, values.nbytes) - latency
         remote = self._hosts[sender] != self._hosts[receiver]
@@ -75,23 +85,25 @@ class EventRule(Pairs):
             done = max(done, self._busy[link])
         self._free_at[sender] = max(self._free_at[sender], done + latency)
         self._sent += values.nbytes
-        self._deliver_at(done + latency, receiver, sender, values, *extra)
+        self._schedule_delivery(done + latency, receiver, sender, values, *extra)
 
-    def _deliver_at(self, time: float, receiver: int, *message: Any) -> None:
+    def _schedule_delivery(self, time: float, receiver: int, *message: Any) -> None:
         self._posted += 1
         self._mail[self._posted] = self._lives[receiver], message
-        self._schedule_arrival(time, receiver, self._posted)
+        self._schedule_message_arrival(time, receiver, self._posted)
 
-    def _on_arrival(self, worker: int, number: int) -> None:
-        life, message = self._mail.pop(number)
+    def _on_message_arrival(self, worker: int, message_id: int) -> None:
+        life, message = self._mail.pop(message_id)
         if life == self._lives[worker]:
-            self._receive(worker, *message)
+            self._receive_message(worker, *message)
 
-    def _receive(self, worker: int, *message: Any) -> None:
+    def _receive_message(self, worker: int, *message: Any) -> None:
         raise NotImplementedError
 
-    def _compute_update(self, worker: int, at: Tensor) -> Tensor:
-        """Return the optimizer's step from ``at``, without moving the worker."""
+    def _compute_optimizer_update(self, worker: int, at: Tensor) -> Tensor:
+        """Return the parameter change that the worker's optimizer step makes from the parameters ``at``; the
+        worker's own parameters stay unchanged.
+        """
         kept, at = self._x[worker].clone(), at.clone()
         self._x[worker] = at
         self._replicas.step(worker)
@@ -99,12 +111,14 @@ class EventRule(Pairs):
         self._x[worker] = kept
         return update
 
-    def _ends_period(self, worker: int) -> bool:
+    def _is_communication_step(self, worker: int) -> bool:
         return (self.steps[worker] + 1) % self._period == 0
 
 
-class Swarm(EventRule):
-    """Non-blocking SwarmSGD: partners average the public copy ``x`` while its owner steps in private."""
+class SwarmSGD(AsyncMessagingAlgorithm):
+    """Non-blocking SwarmSGD: a worker accumulates local steps privately, while other workers may average with
+    a published copy of its parameters.
+    """
 
     saved_attributes = ("_start", "_delta")
 
@@ -115,26 +129,34 @@ class Swarm(EventRule):
     def _reset_worker(self, worker: int) -> None:
         self._start[worker], self._delta[worker] = self._x[worker], 0
 
-    def _schedule_step(self, worker: int, computed: float) -> float:
+    def _schedule_step(self, worker: int, gradient_ready_at: float) -> float:
         self._replicas.copies[worker] = self._start[worker] + self._delta[worker]
-        return Pairs._schedule_step(self, worker, computed) if self._ends_period(worker) else computed
+        return (
+            Pairs._schedule_step(self, worker, gradient_ready_at)
+            if self._is_communication_step(worker)
+            else gradient_ready_at
+        )
 
     def _apply_gradient(self, worker: int, replicas: Replicas) -> bool:
-        self._delta[worker] += self._compute_update(worker, self._start[worker] + self._delta[worker])
-        if self._ends_period(worker):
+        self._delta[worker] += self._compute_optimizer_update(
+            worker, self._start[worker] + self._delta[worker]
+        )
+        if self._is_communication_step(worker):
             self._average_with_partner(worker, replicas)
             self._x[worker] += self._delta[worker]
             self._reset_worker(worker)
         return True
 
 
-class Mailbox(EventRule):
-    """ADSGD: mix with the newest model received from each neighbour, step, and send the result."""
+class MailboxGossip(AsyncMessagingAlgorithm):
+    """Asynchronous decentralized SGD (ADSGD): a worker averages with the newest model received from each
+    neighbour, takes a step, and sends the result to its neighbours.
+    """
 
     saved_attributes = ("_newest",)
 
     def init_state(self, *arguments: Any) -> None:
-        """Compute the mixing weights as the mean of the topology's rounds."""
+        """Set the weights for averaging with neighbours to the mean of the topology's mixing matrices."""
         rounds = self._topology.rounds()
         total = torch.as_tensor(sum(round.matrix(torch.float64) for round in rounds))
         self._weights, start = (total / len(rounds)).tolist(), self._x.clone().unbind()
@@ -157,57 +179,68 @@ class Mailbox(EventRule):
                 self._send(worker, j, model)
         return True
 
-    def _receive(self, worker: int, *message: Any) -> None:
+    def _receive_message(self, worker: int, *message: Any) -> None:
         sender, model = message
         self._newest[worker][sender] = model
 
 
-class LayerPush(EventRule):
-    """LayUp as we interpret it: each layer is updated after its backward and pushed to a neighbour."""
+class LayerwisePushGossip(AsyncMessagingAlgorithm):
+    """Layer-wise asynchronous gossip (our reading of LayUp): each layer is updated right after its backward
+    pass and sent to a random neighbour.
+    """
 
     saved_attributes = ("_weights",)
 
     def init_state(self, *arguments: Any) -> None:
-        """Keep a push-sum weight per layer, because the messages of several senders interleave."""
+        """Initialize each worker's push-sum (averaging) weights to 1. Each layer has its own, because
+        messages from several senders interleave.
+        """
         self._weights = [[1.0] * len(self._layers) for _ in self._x]
 
-    def _schedule_step(self, worker: int, computed: float) -> float:
-        ends, backward = super()._schedule_step(worker, computed), BACKWARD_SHARE * (computed - self.seconds)
+    def _schedule_step(self, worker: int, gradient_ready_at: float) -> float:
+        ends, backward = (
+            super()._schedule_step(worker, gradient_ready_at),
+            BACKWARD_SHARE * (gradient_ready_at - self.seconds),
+        )
         for layer in range(len(self._layers) - 1, 0, -1):  # timers, as messages to itself
             remaining = backward * self._layers[layer].start / self._x.shape[1]
-            self._deliver_at(ends - remaining, worker, worker, None, layer, 0.0)
+            self._schedule_delivery(ends - remaining, worker, worker, None, layer, 0.0)
         return ends
 
     def _apply_gradient(self, worker: int, replicas: Replicas) -> bool:
-        self._push_layer(worker, 0)
+        self._update_and_send_layer(worker, 0)
         return True
 
-    def _push_layer(self, worker: int, layer: int) -> None:
+    def _update_and_send_layer(self, worker: int, layer: int) -> None:
         columns, update = self._layers[layer], self._replicas.copies[worker]
         if layer == len(self._layers) - 1:
             self._compute_gradient(worker, self._replicas)
-            update.copy_(self._compute_update(worker, self._x[worker]))
+            update.copy_(self._compute_optimizer_update(worker, self._x[worker]))
         self._x[worker, columns] += update[columns]
-        if (peer := self._draw_partner(worker)) != NO_PARTNER:
+        if (peer := self._draw_random_partner(worker)) != NO_PARTNER:
             self._weights[worker][layer] /= 2
             self._send(worker, peer, self._x[worker, columns].clone(), layer, self._weights[worker][layer])
 
-    def _receive(self, worker: int, *message: Any) -> None:
+    def _receive_message(self, worker: int, *message: Any) -> None:
         sender, values, layer, weight = message
         if sender == worker:
-            self._push_layer(worker, layer)
+            self._update_and_send_layer(worker, layer)
         elif weight:  # it underflows in a worker that receives nothing for 1,000 steps
             self._weights[worker][layer] += weight
             self._x[worker, self._layers[layer]].lerp_(values, weight / self._weights[worker][layer])
 
 
-class Server(EventRule):
-    """Lock-free DPSGD as we interpret it: a server applies the workers' updates, ``quorum`` at a time."""
+class ParameterServer(AsyncMessagingAlgorithm):
+    """An asynchronous parameter server (our reading of lock-free DPSGD), which applies the workers' updates
+    once ``quorum`` of them have arrived.
+    """
 
     saved_attributes = ("model", "_fetched", "_recent", "_waiting", "_version")
 
     def init_state(self, *arguments: Any) -> None:
-        """Set the quorum, the server's learning rate and the number of threads per worker."""
+        """Set how many updates the server waits for, its learning rate, and the number of threads per
+        worker.
+        """
         self._quorum, self._rate, self._threads = arguments
         self._server = workers = len(self._x)
         if self._quorum > workers:
@@ -217,59 +250,63 @@ class Server(EventRule):
         self._recent = [[self.model] for _ in range(workers)]
         self._waiting: list[tuple[Any, ...]] = []
 
-    def _set_model(self, worker: int, model: Tensor) -> None:
+    def _set_worker_parameters(self, worker: int, model: Tensor) -> None:
         self._x[worker], self._fetched[worker], self._recent[worker] = model, model, [model]
 
     def _reset_worker(self, worker: int) -> None:
-        self._set_model(worker, self.model)
+        self._set_worker_parameters(worker, self.model)
 
-    def _on_death(self, worker: int) -> None:
-        self._apply_if_quorum()  # the others may have waited for this one
+    def _on_worker_death(self, worker: int) -> None:
+        self._apply_updates_if_quorum()  # the others may have waited for this one
 
-    def _schedule_step(self, worker: int, computed: float) -> float:
+    def _schedule_step(self, worker: int, gradient_ready_at: float) -> float:
         self._replicas.copies[worker] = self._recent[worker][0]  # the other threads have stepped since
-        return computed
+        return gradient_ready_at
 
     def _apply_gradient(self, worker: int, replicas: Replicas) -> bool:
         replicas.step(worker)
-        if self._ends_period(worker):
+        if self._is_communication_step(worker):
             self._send(worker, self._server, self._x[worker] - self._fetched[worker], self._lives[worker])
             return False
         self._recent[worker] = [*self._recent[worker], self._x[worker].clone()][-self._threads :]
         return True
 
-    def _receive(self, worker: int, *message: Any) -> None:
+    def _receive_message(self, worker: int, *message: Any) -> None:
         if worker == self._server:
             self._waiting.append(message)
-            self._apply_if_quorum()
+            self._apply_updates_if_quorum()
         else:
-            self._set_model(worker, message[1])
+            self._set_worker_parameters(worker, message[1])
             self._start_step(worker, self._replicas)
 
-    def _apply_if_quorum(self) -> None:
+    def _apply_updates_if_quorum(self) -> None:
         if len(self._waiting) < min(self._quorum, len(self._x) - len(self._absent)):
             return
         total = sum(delta for _, delta, _ in self._waiting)
-        self.model = self.model + self._rate * self._compute_decay() / len(self._x) * total
+        self.model = self.model + self._rate * self._compute_lr_decay() / len(self._x) * total
         self._version += 1
         for worker, _, life in self._waiting:
             if life == self._lives[worker]:
                 self._send(self._server, worker, self.model)
         self._waiting = []
 
-    def _compute_decay(self) -> float:
+    def _compute_lr_decay(self) -> float:
         return 1.0
 
 
-class DecayingServer(Server):
-    """Asynchronous SGD whose rate decays as 1/t, 1/(t log t) or 1/(t log t log log t) as delays grow."""
+class DecayingLRParameterServer(ParameterServer):
+    """An asynchronous parameter server whose learning rate decays with time t to tolerate growing delays: as
+    1/t, 1/(t log t) or 1/(t log t log log t).
+    """
 
     def init_state(self, *arguments: Any) -> None:
-        """Set how fast delays grow (one of ``DELAYS``), and how many updates make one unit of t."""
+        """Set the learning rate decay: the assumed growth of delays (one of ``DELAYS``), and the number of
+        server updates per unit of decay time.
+        """
         super().init_state(1, 1.0, 1)
         self._logarithms, self._unit = DELAYS.index(arguments[0]), arguments[1]
 
-    def _compute_decay(self) -> float:
+    def _compute_lr_decay(self) -> float:
         factors = [1 + self._version / self._unit]
         for _ in range(self._logarithms):
             factors.append(1 + math.log(factors[-1]))
@@ -279,16 +316,16 @@ class DecayingServer(Server):
 TABLE = Table(
     "event rule",
     {
-        "swarm": Row(Swarm, "swarm, without arguments"),
-        "mailbox": Row(Mailbox, "mailbox, without arguments"),
-        "layer_push": Row(LayerPush, "layer_push, without arguments"),
+        "swarm": Row(SwarmSGD, "swarm, without arguments"),
+        "mailbox": Row(MailboxGossip, "mailbox, without arguments"),
+        "layer_push": Row(LayerwisePushGossip, "layer_push, without arguments"),
         "server": Row(
-            Server,
+            ParameterServer,
             "server(QUORUM, RATE, THREADS), all above 0, QUORUM and THREADS whole numbers",
             (2, 1.0, 2),
         ),
         "decaying_server": Row(
-            DecayingServer,
+            DecayingLRParameterServer,
             f"decaying_server({'|'.join(DELAYS)}, UPDATES), with UPDATES above 0",
             ("sublinear", 1000.0),
         ),
@@ -297,7 +334,9 @@ TABLE = Table(
 
 
 def parse_rule(text: str) -> tuple[Row, tuple[Any, ...]]:
-    """Parse a text such as ``"server(4)"`` into its row of ``TABLE`` and its arguments, with defaults."""
+    """Parse the name of an asynchronous algorithm, such as ``"server(4)"``; return its registry entry and its
+    arguments, with defaults filled in.
+    """
     row = TABLE[text.partition("(")[0].strip()]
     error = out_of_range("averaging", text, row.summary, "correct the arguments, or leave them out")
     try:

@@ -24,27 +24,29 @@ _MODEL_COPIES = 4  # of one model: for training, for evaluation, and two for tri
 _PROBE_ELEMENTS = 4096  # size of the tensor on which a method's state is measured
 
 
-def check_memory(model: nn.Module, make: OptimizerFactory, plan: Plan) -> int:
-    """Return the estimated bytes of a run; raise SettingsError if it exceeds the free memory."""
+def check_memory(model: nn.Module, make_optimizer: OptimizerFactory, plan: Plan) -> int:
+    """Estimate the bytes of memory that a simulation needs and return them; raise SettingsError if that much
+    is not free.
+    """
     params = [p for p in model.parameters() if p.requires_grad]
     elements, size = sum(p.numel() for p in params), sum(p.nbytes for p in params)
-    per_worker = int((_BASE_MULTIPLE + _estimate_averaging_memory(plan)) * size) + _measure_optimizer_state(
-        model, make
-    )
+    per_worker = int(
+        (_BASE_MULTIPLE + _estimate_averaging_memory(plan)) * size
+    ) + _measure_optimizer_state_bytes(model, make_optimizer)
     whole = sum(t.nbytes for t in (*model.parameters(), *model.buffers()))
     shared = CHUNK_BYTES + _MODEL_COPIES * whole
     workers = plan.topology.workers
     if all(p.device.type == "cpu" for p in params):
-        _check_fits(workers, elements, per_worker, shared)
+        _check_fits_in_memory(workers, elements, per_worker, shared)
     return workers * per_worker + shared
 
 
-def check_lower_bound(workers: int, elements: int) -> None:
+def check_parameters_fit_in_memory(workers: int, elements: int) -> None:
     """Reject a run whose parameters and buffers alone cannot fit, before its model is built."""
-    _check_fits(workers, elements, _BASE_MULTIPLE * elements * torch.float32.itemsize, 0)
+    _check_fits_in_memory(workers, elements, _BASE_MULTIPLE * elements * torch.float32.itemsize, 0)
 
 
-def _check_fits(workers: int, elements: int, per_worker: int, shared: int) -> None:
+def _check_fits_in_memory(workers: int, elements: int, per_worker: int, shared: int) -> None:
     """Raise SettingsError if ``per_worker`` bytes for each worker plus ``shared`` exceed the free memory."""
     needed, free = workers * per_worker + shared, psutil.virtual_memory().available
     if needed > free:
@@ -60,10 +62,10 @@ def _check_fits(workers: int, elements: int, per_worker: int, shared: int) -> No
         )
 
 
-def _measure_optimizer_state(model: nn.Module, make: OptimizerFactory) -> int:
+def _measure_optimizer_state_bytes(model: nn.Module, make_optimizer: OptimizerFactory) -> int:
     """Return the bytes of one worker's optimizer state, measured after a trial step."""
     trial = copy.deepcopy(model)
-    optimizer = make(trial)
+    optimizer = make_optimizer(trial)
     for p in trial.parameters():
         p.grad = torch.zeros_like(p) if p.requires_grad else None
     optimizer.step()
@@ -71,7 +73,7 @@ def _measure_optimizer_state(model: nn.Module, make: OptimizerFactory) -> int:
 
 
 def _estimate_averaging_memory(plan: Plan) -> float:
-    """Return the extra memory of the averaging method, in multiples of the parameters."""
+    """Return the extra memory that the averaging method needs, as a multiple of the parameters' size."""
     multiple = float(_BACKGROUND_MULTIPLE * plan.method.background)
     if plan.method.prepare is not None:
         state = State()

@@ -11,14 +11,21 @@ from hf_decentral.simulator.convex import GROUPS, SAMPLES
 
 
 class Bilinear(nn.Module):
-    """``min_u max_v (u - a) . (v - b)`` for samples ``(a, b)``, with the gradient of ``v`` reversed."""
+    """A two-player min-max game, ``min_u max_v (u - a) . (v - b)`` for samples ``(a, b)``.
+
+    The gradient of ``v`` is negated, so that a minimizing optimizer plays both sides.
+    """
 
     def __init__(self, start: Tensor) -> None:
         super().__init__()
         self.u, self.v = nn.Parameter(start[0].clone()), nn.Parameter(start[1].clone())
 
     def forward(self, samples: Tensor) -> Tensor:
-        """Return the value ``(|u|^2 + |v|^2) / 2`` with the game's gradient: the payoff shows no progress."""
+        """Return a loss whose value is half the squared distance from the equilibrium, but whose gradient is
+        the game's.
+
+        The payoff itself would not show progress.
+        """
         payoff = ((self.u - samples[:, :1]) * (2 * self.v.detach() - self.v - samples[:, 1:])).sum(-1)
         return payoff - payoff.detach() + (self.u.square() + self.v.square()).sum().detach() / 2
 
@@ -27,7 +34,7 @@ def _mean(outputs: Tensor, targets: Tensor) -> Tensor:
     return outputs.mean()
 
 
-def build_bilinear(
+def build_bilinear_game(
     dim: int = 10,
     seed: int = 0,
     *,
@@ -35,7 +42,9 @@ def build_bilinear(
     noise: float = 0.1,
     dtype: torch.dtype = torch.float32,
 ) -> Problem:
-    """Build a game with its equilibrium at 0; samples vary by ``spread`` across groups, ``noise`` within."""
+    """Build a bilinear min-max problem with its equilibrium at 0. Samples come in groups, with standard
+    deviation ``spread`` between groups and ``noise`` within one.
+    """
     if dim < 1:
         raise out_of_range("dim", dim, "1 or more", "raise it")
     generator = torch.Generator().manual_seed(seed)

@@ -15,8 +15,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from hf_decentral.errors import ParameterError
-from hf_decentral.simulator.base import Problem, get_first_line, seed_torch
-from hf_decentral.simulator.shards import Shards
+from hf_decentral.simulator.base import Problem, get_error_summary, seed_torch
+from hf_decentral.simulator.shards import DataShards
 
 CHUNK_BYTES = 64 * 2**20
 """Bytes that one chunk of workers may allocate. Larger chunks miss the CPU caches and are slower."""
@@ -24,8 +24,9 @@ CHUNK_BYTES = 64 * 2**20
 _DROPOUT_STREAM = 3  # separates the layers' seeds from those of shards and batches
 
 
-class Gradients:
-    """Computes ``.grad`` of stacked parameters from one batch per worker, in chunks of workers.
+class WorkerGradientComputer:
+    """Computes every simulated worker's gradient on its own batch with ``vmap``, a chunk of workers at a
+    time.
 
     Args:
         params: by name ``[W, *shape]``; the gradients are written to their ``.grad``.
@@ -36,7 +37,7 @@ class Gradients:
         self,
         problem: Problem,
         params: dict[str, nn.Parameter],
-        shards: Shards,
+        shards: DataShards,
         batch: int,
         chunk: int | None = None,
     ) -> None:
@@ -54,45 +55,51 @@ class Gradients:
         self._losses = torch.zeros(shards.workers)
         self.bad: list[int] = []  # workers whose loss or gradient was not finite in the last call
         _check_buffers_unchanged(self._model, problem.train[0][: min(2, problem.samples)])
-        self.worker_bytes = self._measure_worker_bytes()
+        self.worker_bytes = self._measure_memory_per_worker()
         self.chunk = chunk or max(1, min(shards.workers, CHUNK_BYTES // max(1, self.worker_bytes)))
 
     def __call__(self, step: int, absent: Collection[int] = ()) -> Tensor:
         """Write the step's gradients to ``.grad``; return the losses ``[W]``, which the next call overwrites.
 
-        Gradients that are not finite are set to zero, and so are those of absent workers.
+        WorkerGradientComputer that are not finite are set to zero, and so are those of absent workers.
         """
         samples = self._shards.draw_batch(step, self._batch)
         self.bad = []
-        with self._seed_layers(step):
-            for rows, losses, grads in self._iterate_chunks(dict(self._params), samples):
+        with self._seed_random_layers(step):
+            for rows, losses, grads in self._iterate_gradient_chunks(dict(self._params), samples):
                 self._losses[rows] = losses
-                bad = [rows.start + row for row in _find_non_finite(losses, grads)]
+                bad = [rows.start + row for row in _find_non_finite_workers(losses, grads)]
                 for name, grad in grads.items():
                     self._get_grad(name)[rows].copy_(grad)
                     self._get_grad(name)[[*bad, *absent]] = 0.0
                 self.bad += [worker for worker in bad if worker not in absent]
         return self._losses
 
-    def draw_samples(self, step: int) -> Tensor:
-        """Return the sample indices of a step, ``[W, batch]``."""
+    def draw_sample_indices(self, step: int) -> Tensor:
+        """Return the indices of each worker's training samples in a step, ``[workers, batch]``."""
         return self._shards.draw_batch(step, self._batch)
 
-    def truncate_batches(self, step: int, counts: Sequence[int], absent: Collection[int]) -> None:
-        """Replace the step's gradients by those of each worker's first ``counts`` samples; 0 for none."""
+    def recompute_on_partial_batches(self, step: int, counts: Sequence[int], absent: Collection[int]) -> None:
+        """Recompute the gradients of workers that missed the deadline, on only their first ``counts[worker]``
+        samples.
+
+        A worker that finished none gets a zero gradient.
+        """
         late = [w for w, count in enumerate(counts) if count < self._batch and w not in (*absent, *self.bad)]
         for count in {counts[w] for w in late}:
             rows = [w for w in late if counts[w] == count]
             params = {name: p.detach()[rows] for name, p in self._params.items()}
             grads = (
-                self.compute_at(params, self.draw_samples(step)[rows, :count], (step, count))[1]
+                self.compute_gradients_at(
+                    params, self.draw_sample_indices(step)[rows, :count], (step, count)
+                )[1]
                 if count
                 else {}
             )
             for name in params:
                 self._get_grad(name)[rows] = grads.get(name, 0.0)
 
-    def compute_at(
+    def compute_gradients_at(
         self, params: dict[str, Tensor], samples: Tensor, seeds: Sequence[int]
     ) -> tuple[Tensor, dict[str, Tensor], list[int]]:
         """Compute the losses and gradients of ``K`` workers at the given parameters.
@@ -105,20 +112,22 @@ class Gradients:
         Returns:
             Losses ``[K]``, gradients ``[K, *shape]``, and the rows that are not finite.
         """
-        with self._seed_layers(*seeds):
-            chunks = [(losses, grads) for _, losses, grads in self._iterate_chunks(params, samples)]
+        with self._seed_random_layers(*seeds):
+            chunks = [(losses, grads) for _, losses, grads in self._iterate_gradient_chunks(params, samples)]
         losses = torch.cat([part for part, _ in chunks])
         grads = {name: torch.cat([part[name] for _, part in chunks]) for name in params}
-        return losses, grads, _find_non_finite(losses, grads)
+        return losses, grads, _find_non_finite_workers(losses, grads)
 
-    def _seed_layers(self, *seeds: int) -> AbstractContextManager[None]:
-        """Return a context in which layers such as dropout are seed_torch by ``seeds`` and the run's seed."""
+    def _seed_random_layers(self, *seeds: int) -> AbstractContextManager[None]:
+        """Return a context that seeds random layers such as dropout from ``seeds`` and the run's seed."""
         return seed_torch(hash((_DROPOUT_STREAM, self._shards.seed, *seeds)) % 2**63)
 
-    def _iterate_chunks(
+    def _iterate_gradient_chunks(
         self, params: dict[str, Tensor], samples: Tensor
     ) -> Iterator[tuple[slice, Tensor, dict[str, Tensor]]]:
-        """Yield the rows of each chunk of workers, with their losses and gradients."""
+        """Compute gradients for one chunk of workers at a time; yield each chunk's slice of workers, losses
+        and gradients.
+        """
         for first in range(0, len(samples), self.chunk):
             rows = slice(first, first + self.chunk)
             own = {name: p.detach()[rows] for name, p in params.items()}
@@ -135,8 +144,10 @@ class Gradients:
         outputs = functional_call(self._model, (params, self._fixed), (inputs,))
         return self._loss(outputs, targets)
 
-    def _measure_worker_bytes(self) -> int:
-        """Return the bytes that one worker's forward and backward allocate, an upper bound of its peak."""
+    def _measure_memory_per_worker(self) -> int:
+        """Return the total bytes that one worker's forward and backward pass allocate, an upper bound on its
+        peak memory.
+        """
         samples = self._shards.draw_batch(0, self._batch)[:1]
         own = {name: p.detach()[:1] for name, p in self._params.items()}
         try:
@@ -145,7 +156,7 @@ class Gradients:
         except RuntimeError as error:
             raise ParameterError(
                 f"the gradients of {type(self._model).__name__} cannot be computed for several workers at "
-                f"once ({get_first_line(error)})",
+                f"once ({get_error_summary(error)})",
                 "expected a module and a loss that torch.func.vmap can run: no .item(), no branches on "
                 "values, nothing written in place, and a scalar loss",
                 "write those parts with torch.where and the like",
@@ -153,8 +164,8 @@ class Gradients:
         return int(counter.bytes)
 
 
-def _find_non_finite(losses: Tensor, grads: dict[str, Tensor]) -> list[int]:
-    """Return the rows whose loss or gradient is not finite."""
+def _find_non_finite_workers(losses: Tensor, grads: dict[str, Tensor]) -> list[int]:
+    """Return the indices of the workers whose loss or gradient has a NaN or infinity."""
     wrong = ~losses.isfinite()
     for grad in grads.values():
         # The norm is much faster than isfinite(), but may overflow, so suspects are checked again below.
@@ -187,7 +198,9 @@ def _get_storage_address(tensor: Tensor) -> int:
 
 
 def stack_parameters(model: nn.Module, workers: int) -> dict[str, nn.Parameter]:
-    """Return the model's trainable parameters repeated for each worker, ``[W, *shape]``, by name."""
+    """Return the model's trainable parameters by name, each repeated for every worker: ``[workers,
+    *shape]``.
+    """
     params = {
         name: nn.Parameter(p.detach().expand(workers, *p.shape).clone(memory_format=torch.contiguous_format))
         for name, p in model.named_parameters()

@@ -14,7 +14,7 @@ from hf_decentral.engine.plan import Order, Plan, make_plan
 from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range
 from hf_decentral.simulator import footprint, per_worker, shards
 from hf_decentral.simulator.deadline import DeadlineCluster
-from hf_decentral.simulator.gradients import Gradients, stack_parameters
+from hf_decentral.simulator.gradients import WorkerGradientComputer, stack_parameters
 from hf_decentral.simulator.members import Members, find_donors, find_neighbours
 from hf_decentral.simulator.results import Setup, compute_consensus_distance, evaluate, make_optimizer_factory
 from hf_decentral.timing import Clock, Cluster
@@ -28,8 +28,8 @@ _Phase = dict[tuple[int, bool], RoundTraffic]
 """Messages that are in flight together, by the id of their round and whether they are compressed."""
 
 
-class CountingTransport(Memory):
-    """An in-memory transport that records the bytes of each round.
+class ByteCountingTransport(Memory):
+    """An in-memory transport that records the bytes sent in each communication round.
 
     The latest round is counted separately: if a run is interrupted while that round is in flight, it is sent
     again on resume and must not count twice.
@@ -39,7 +39,7 @@ class CountingTransport(Memory):
         super().__init__(workers)
         self.closed = 0.0  # mean bytes per worker of the rounds before the latest
         self.latest = -1  # number of that round
-        self.history = 1  # earlier rounds that `get_phases` still knows
+        self.history = 1  # earlier rounds that `get_step_traffic` still knows
         self._rounds: dict[int, list[_Phase]] = {}
         self._turns: dict[tuple[int, int], int] = {}  # messages so far, by step and bucket
 
@@ -65,39 +65,43 @@ class CountingTransport(Memory):
         phases[turn][id(request.round), compressed] = sent._replace(bytes=sent.bytes + added)
         return pending
 
-    def get_phases(self, step: int) -> list[list[RoundTraffic]]:
-        """Return the traffic of a step's round, in the format that :meth:`Clock.build_exchange` takes."""
+    def get_step_traffic(self, step: int) -> list[list[RoundTraffic]]:
+        """Return a step's traffic for :meth:`Clock.build_exchange`: a list of sequential phases, each a list
+        of the transfers that run concurrently.
+        """
         return [list(phase.values()) for phase in self._rounds.get(step, ())]
 
-    def reset_counters(self, closed: float) -> None:
-        """Reset the counters on resume; ``closed`` is the byte count before the round that is resent."""
-        self.sent_bytes = self.closed = closed
+    def reset_counters(self, completed_bytes: float) -> None:
+        """Reset the byte counters after loading a checkpoint, to ``completed_bytes``: the count without the
+        interrupted round, which is sent again.
+        """
+        self.sent_bytes = self.closed = completed_bytes
         self.latest = -1
         self._rounds.clear()
         self._turns.clear()
 
 
 class Simulation:
-    """A synchronous run of all workers, advanced one step at a time."""
+    """A simulated synchronous run of all workers, advanced one step at a time."""
 
     def __init__(self, setup: Setup, chunk: int | None = None, cluster: Cluster | None = None) -> None:
         self.setup, self._cluster = setup, cluster
         problem, optimizer = setup.problem, make_optimizer_factory(setup.algorithm)
-        arguments = make_arguments(setup)
-        plan = build_plan(arguments)
+        arguments = make_decentralize_arguments(setup)
+        plan = build_gossip_plan(arguments)
         self._members = setup.members or Members(setup.workers)
         if setup.members is not None:
             self._neighbours = find_neighbours(arguments["topology"])
             arguments["topology"] = setup.members.present(arguments["topology"])
-            plan = _build_plan_with_members(arguments, setup.members)
+            plan = _build_plan_for_changing_workers(arguments, setup.members)
         footprint.check_memory(problem.model, optimizer, plan)
         self.done = self.skipped = 0
         self.params = stack_parameters(problem.model, setup.workers)
-        self.transport = CountingTransport(setup.workers)
+        self.transport = ByteCountingTransport(setup.workers)
         samples = shards.split_samples(problem, setup.workers, setup.skew, setup.seed)
-        self.gradients = Gradients(problem, self.params, samples, setup.batch, chunk)
+        self.gradients = WorkerGradientComputer(problem, self.params, samples, setup.batch, chunk)
         self.optimizer = decentralize(
-            per_worker.stack_optimizer(self.params, problem.model, optimizer),
+            per_worker.build_stacked_optimizer(self.params, problem.model, optimizer),
             model=nn.Module(),  # never called: "cta" requires a model, but `compute` averages for it
             transport=self.transport,
             bucket_mb=BUCKET_MB,
@@ -116,8 +120,8 @@ class Simulation:
         self._sent = 0.0
         self._losses: Tensor | None = None
 
-    def compute(self) -> float:
-        """Compute the next step's gradients, and return the mean loss of the present workers."""
+    def compute_train_loss(self) -> float:
+        """Compute the next step's gradients, and return the live workers' mean training loss."""
         if self._losses is None:
             self._admit_joining_workers()
             if self.handle.plan.order is Order.CTA:
@@ -129,15 +133,15 @@ class Simulation:
             if bad and (not self.setup.skip or len(bad) == present):
                 raise make_non_finite_error(bad, present, self.done)
             if isinstance(self._cluster, DeadlineCluster):
-                self.gradients.truncate_batches(
+                self.gradients.recompute_on_partial_batches(
                     self.done, self._cluster.count_finished_samples(self.setup, self.done), self.absent
                 )
             self._losses = losses
-        return average_finite(self._losses[self._index_present_workers()])
+        return average_finite_losses(self._losses[self._get_live_worker_indices()])
 
     def step(self) -> None:
-        """Take one step of all workers."""
-        self.compute()
+        """Take one training step on all workers: local optimizer update and averaging."""
+        self.compute_train_loss()
         self.between_steps = False
         self.skipped += len(self.gradients.bad)
         self.optimizer.idle = frozenset(self.gradients.bad)
@@ -146,42 +150,44 @@ class Simulation:
         self._losses = None
         if self._clock is not None:
             # The round whose result was applied in this step.
-            sent = self.transport.get_phases(self.done - self.handle.plan.extra_delay)
+            sent = self.transport.get_step_traffic(self.done - self.handle.plan.extra_delay)
             self._clock.advance(self._clock.build_exchange(sent), absent=self.absent)
         self.done += 1
         self.between_steps = True
 
     @property
     def absent(self) -> frozenset[int]:
-        """The workers that are dead or have not joined yet in the next step."""
+        """The workers that sit out the next step, because they are dead or have not joined yet."""
         return self._members.absent(self.done)
 
-    def _index_present_workers(self) -> list[int] | slice:
+    def _get_live_worker_indices(self) -> list[int] | slice:
         absent = self.absent
         return [w for w in range(self.setup.workers) if w not in absent] if absent else slice(None)
 
     @torch.no_grad()
     def evaluate(self) -> tuple[float, float | None]:
-        """Return the validation loss of the workers' mean, and its accuracy for classification."""
-        present = self._index_present_workers()
+        """Return the validation loss of the workers' mean model, and its accuracy for classification."""
+        present = self._get_live_worker_indices()
         return evaluate(self.setup.problem, {name: p[present].mean(0) for name, p in self.params.items()})
 
     @torch.no_grad()
-    def distance(self) -> float:
-        """Return the consensus distance of the present workers."""
+    def measure_consensus_distance(self) -> float:
+        """Return the consensus distance: the RMS distance of the live workers' parameters from their mean."""
         if not self.absent:
             return self.handle.distance()
         return compute_consensus_distance(
-            bucket.values()[self._index_present_workers()] for bucket in self.handle.buckets()
+            bucket.values()[self._get_live_worker_indices()] for bucket in self.handle.buckets()
         )
 
     @property
     def seconds(self) -> float | None:
-        """The virtual time so far; None without a cluster."""
+        """The simulated wall-clock time so far, in seconds; None if no cluster timing was given."""
         return None if self._clock is None else self._clock.seconds
 
     def _admit_joining_workers(self) -> None:
-        """Start each worker that joins now from its neighbours' mean, with a fresh optimizer."""
+        """Initialize each worker that joins at this step with its neighbours' mean parameters and a fresh
+        optimizer state.
+        """
         for worker in self._members.joining(self.done):
             self.handle.combine()  # finish the exchange in flight, which carries older parameters
             near = list(find_donors(worker, self._neighbours, self.absent))
@@ -226,7 +232,7 @@ class Simulation:
             self._clock.load_state_dict(state["clock"])
 
 
-def make_arguments(setup: Setup) -> dict[str, Any]:
+def make_decentralize_arguments(setup: Setup) -> dict[str, Any]:
     """Return the arguments of ``decentralize()`` for a run, with the topology built."""
     algorithm, topology = setup.algorithm, setup.topology
     if isinstance(topology, str):
@@ -246,10 +252,12 @@ def make_arguments(setup: Setup) -> dict[str, Any]:
     return {**algorithm.to_arguments(topology.name), "topology": topology}
 
 
-def _build_plan_with_members(arguments: dict[str, Any], members: Members) -> Plan:
-    """Build the plan of a run with deaths or joins; reject a method that does not support them."""
+def _build_plan_for_changing_workers(arguments: dict[str, Any], members: Members) -> Plan:
+    """Build the gossip plan for a run in which workers leave or join; raise if the averaging method does not
+    support that.
+    """
     try:
-        plan = build_plan(arguments)
+        plan = build_gossip_plan(arguments)
     except SettingsError as error:
         raise SettingsError(
             f"deaths or joins were given with averaging {arguments['averaging']!r}",
@@ -268,13 +276,15 @@ def _build_plan_with_members(arguments: dict[str, Any], members: Members) -> Pla
     return plan
 
 
-def build_plan(arguments: dict[str, Any]) -> Plan:
-    """Build the plan that ``decentralize()`` would use for the result of ``make_arguments``."""
+def build_gossip_plan(arguments: dict[str, Any]) -> Plan:
+    """Build the gossip plan (topology, update order and averaging method) that ``decentralize(**arguments)``
+    would use.
+    """
     topology, order, averaging, delay = (arguments[k] for k in ("topology", "order", "averaging", "delay"))
     return make_plan(topology, order, averaging, topology.workers, None, BUCKET_MB, delay)
 
 
-def average_finite(losses: Tensor) -> float:
+def average_finite_losses(losses: Tensor) -> float:
     """Return the mean of the finite losses."""
     return float(losses[losses.isfinite()].double().mean())
 

@@ -18,9 +18,9 @@ Neighbours = Sequence[Sequence[int]]
 
 
 def find_neighbours(topology: Topology) -> tuple[tuple[int, ...], ...]:
-    """Return each worker's neighbours: those it sends to or receives from in any round.
+    """Return each worker's neighbours: those it sends to or receives from in any round of the topology.
 
-    A topology whose rounds never repeat is represented by its first 64.
+    If the rounds never repeat, only the first 64 are examined.
     """
     near: list[set[int]] = [set() for _ in range(topology.workers)]
     for round in topology.repeated() or topology.rounds():
@@ -53,7 +53,9 @@ def find_partners(neighbours: Neighbours, split: bool = False) -> list[list[int]
 
 @dataclass(frozen=True)
 class Members:
-    """A schedule of deaths and joins: in steps for a synchronous run, otherwise in seconds."""
+    """A schedule of when workers leave (``deaths``) and join a run: in steps if it is synchronous, otherwise
+    in seconds.
+    """
 
     workers: int  # `W`, including those that join later
     deaths: Mapping[int, float] = field(default_factory=dict)  # when a worker leaves
@@ -79,20 +81,22 @@ class Members:
 
     @property
     def times(self) -> tuple[float, ...]:
-        """The times of all deaths and joins, ascending."""
+        """The sorted times at which any worker leaves or joins."""
         return tuple(sorted({*self.deaths.values(), *self.joins.values()}))
 
     def absent(self, time: float) -> frozenset[int]:
         """Return the workers that are dead or have not joined yet at ``time``."""
         changing = {*self.deaths, *self.joins}
-        return frozenset(worker for worker in changing if not self._is_present(worker, time))
+        return frozenset(worker for worker in changing if not self._is_alive(worker, time))
 
     def joining(self, time: float) -> tuple[int, ...]:
         """Return the workers that join at exactly ``time``, ascending."""
         return tuple(sorted(worker for worker, at in self.joins.items() if at == time))
 
     def present(self, topology: Topology) -> Topology:
-        """Return ``topology`` restricted to the workers present in each step; it preserves their mean."""
+        """Return ``topology`` restricted to the workers that are alive in each step; averaging still
+        preserves their mean.
+        """
         if not self.times:
             return topology
         for name, times in (("deaths", self.deaths), ("joins", self.joins)):
@@ -124,7 +128,7 @@ class Members:
             phases=tuple(without(absent, topology) for absent in gone),
         )
 
-    def _is_present(self, worker: int, time: float) -> bool:
+    def _is_alive(self, worker: int, time: float) -> bool:
         dies, joins = self.deaths.get(worker, math.inf), self.joins.get(worker, -math.inf)
         if -math.inf < joins <= dies:  # it is absent from the start
             return joins <= time < dies

@@ -29,7 +29,10 @@ VALIDATION_CONTEXTS = 128
 def build_mnist_mlp(
     dim: int = 64, seed: int = 0, *, data: str | Path | None = None, batch: int = 16
 ) -> Problem:
-    """Build an MNIST MLP with one hidden layer of ``dim`` units; see :func:`build_mnist_cnn` for the rest."""
+    """Build an MNIST problem with an MLP that has one hidden layer of ``dim`` units.
+
+    The other arguments are those of :func:`build_mnist_cnn`.
+    """
     train, valid = load_mnist(data)
     with seed_torch(seed):
         model = nn.Sequential(nn.Flatten(), nn.Linear(28 * 28, dim), nn.ReLU(), nn.Linear(dim, 10))
@@ -127,7 +130,7 @@ class Block(nn.Module):
         self.perceptron = nn.Sequential(nn.Linear(dim, 4 * dim), nn.GELU(), nn.Linear(4 * dim, dim))
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map ``[batch, length, dim]`` to a tensor of the same shape."""
+        """Apply attention and the MLP to hidden states ``[batch, length, dim]``."""
         batch, length, dim = x.shape
         mixed = self.mixed(self.before_attention(x))
         query, key, value = mixed.view(batch, length, 3, self.heads, dim // self.heads).permute(2, 0, 3, 1, 4)
@@ -170,7 +173,7 @@ def build_char_gpt(
     data: str | Path | None = None,
     batch: int = 8,
 ) -> Problem:
-    """Build a small GPT problem on the characters of a text.
+    """Build a next-character prediction problem with a small GPT.
 
     Args:
         dim: width, a multiple of ``heads``.

@@ -52,11 +52,14 @@ class Replicas:
 
     @torch.no_grad()
     def read(self, worker: int) -> None:
-        """Copy the worker's parameters; its next gradient is computed at this copy."""
+        """Snapshot a worker's parameters; its next gradient is computed at this snapshot, which may be stale
+        by then.
+        """
         self.copies[worker].copy_(self.x[worker])
 
     def gradients(self, workers: Sequence[int], steps: Sequence[int]) -> None:
-        """Replace these workers' copies by their gradients; call once between :meth:`read` and :meth:`step`.
+        """Compute these workers' gradients at their parameter snapshots, and overwrite the snapshots with
+        them. Call it once between :meth:`read` and :meth:`step`.
 
         Args:
             workers: ascending.
@@ -86,7 +89,9 @@ class Replicas:
 
 
 class Staleness(NamedTuple):
-    """The age of gradients: local steps of all workers between reading parameters and using the gradient."""
+    """The mean and maximum gradient staleness: the steps that all workers took between a gradient's
+    parameters being read and the gradient being applied.
+    """
 
     mean: float
     max: int
@@ -102,7 +107,11 @@ class _EventKind(IntEnum):
 
 
 class _Event(NamedTuple):
-    """An entry of the event queue; ``life`` is the worker's number of earlier deaths, or a message's id."""
+    """An entry of the simulation's event queue.
+
+    ``life`` is how often the worker had died before, to discard outdated events; for a message arrival it is
+    the message's id.
+    """
 
     time: float
     kind: int
@@ -111,7 +120,8 @@ class _Event(NamedTuple):
 
 
 class Pairs:
-    """AD-PSGD's event loop in virtual time. Subclasses override ``_schedule_step`` and ``_apply_gradient``.
+    """A discrete-event simulation of asynchronous pairwise gossip (AD-PSGD). Subclasses implement other
+    algorithms by overriding ``_schedule_step`` and ``_apply_gradient``.
 
     Args:
         neighbours: the workers with which each may average; see ``members.find_neighbours``.
@@ -171,7 +181,8 @@ class Pairs:
         return Staleness(self._stale_sum / max(1, self.updates), self._stale_max)
 
     def drive(self, replicas: Replicas, *, seconds: float = math.inf, updates: float = math.inf) -> None:
-        """Process events until virtual time ``seconds``, or until ``updates`` local steps in total.
+        """Run the event loop until the simulated time reaches ``seconds``, or the workers have taken
+        ``updates`` local steps in total.
 
         Args:
             replicas: of all workers; the same in every call.
@@ -194,20 +205,22 @@ class Pairs:
             if event.kind == _EventKind.FINISH:
                 self._finish_step(event.worker, replicas)
             elif event.kind == _EventKind.ARRIVE:
-                self._on_arrival(event.worker, event.life)
+                self._on_message_arrival(event.worker, event.life)
             elif event.kind == _EventKind.DEATH:
                 self._absent.add(event.worker)
                 self._unknown.discard(event.worker)
                 self._lives[event.worker] += 1
-                self._on_death(event.worker)
+                self._on_worker_death(event.worker)
             else:
-                self._on_join(event.worker, replicas)
+                self._on_worker_join(event.worker, replicas)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the queue and the counters as plain values; the replicas are saved separately."""
+        """Return the event queue and the counters as plain values; the workers' parameters are saved
+        separately.
+        """
         state = {name.lstrip("_"): getattr(self, name) for name in _SAVED_ATTRIBUTES}
         queue = [(time, int(kind), worker, life) for time, kind, worker, life in self._queue]
-        return {name: _copy_value(value) for name, value in {**state, "queue": queue}.items()}
+        return {name: _copy_if_collection(value) for name, value in {**state, "queue": queue}.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the state returned by :meth:`state_dict`."""
@@ -216,7 +229,9 @@ class Pairs:
         self._queue = [_Event(*event) for event in state["queue"]]
 
     def _start_step(self, worker: int, replicas: Replicas) -> None:
-        """Read the worker's parameters and schedule the end of its next step."""
+        """Start a worker's next step: snapshot its parameters, and queue the event for the end of the
+        step.
+        """
         now, step = self.seconds, self.steps[worker]
         replicas.read(worker)
         self._unknown.add(worker)
@@ -224,15 +239,18 @@ class Pairs:
         ends = self._schedule_step(worker, now + self._cluster.seconds_of(worker, step, self._seed))
         heapq.heappush(self._queue, _Event(ends, _EventKind.FINISH, worker, self._lives[worker]))
 
-    def _schedule_step(self, worker: int, computed: float) -> float:
-        """Return when the step that starts now ends, given when its gradient is ready."""
-        partner = self._partner[worker] = self._draw_partner(worker)
+    def _schedule_step(self, worker: int, gradient_ready_at: float) -> float:
+        """Schedule the communication of a worker's new step, and return the time at which the step ends.
+
+        ``gradient_ready_at`` is when its compute finishes.
+        """
+        partner = self._partner[worker] = self._draw_random_partner(worker)
         if partner == NO_PARTNER:
-            return computed
+            return gradient_ready_at
         free = max(self.seconds, self._free_at[worker], self._free_at[partner])
         free += self._links.pair_seconds(worker, partner, self._bytes)
         self._free_at[worker] = self._free_at[partner] = free
-        return max(computed, free)
+        return max(gradient_ready_at, free)
 
     def _apply_gradient(self, worker: int, replicas: Replicas) -> bool:
         """Apply the worker's gradient, and return whether its next step starts immediately."""
@@ -240,20 +258,22 @@ class Pairs:
         replicas.step(worker)
         return True
 
-    def _schedule_arrival(self, time: float, worker: int, number: int) -> None:
-        heapq.heappush(self._queue, _Event(time, _EventKind.ARRIVE, worker, number))
+    def _schedule_message_arrival(self, time: float, worker: int, message_id: int) -> None:
+        heapq.heappush(self._queue, _Event(time, _EventKind.ARRIVE, worker, message_id))
 
-    def _on_arrival(self, worker: int, number: int) -> None:
-        """Handle a message scheduled by ``_schedule_arrival``."""
+    def _on_message_arrival(self, worker: int, message_id: int) -> None:
+        """Handle the arrival of a message at ``worker``; a hook for subclasses."""
 
-    def _on_death(self, worker: int) -> None:
-        """Handle a worker's death."""
+    def _on_worker_death(self, worker: int) -> None:
+        """Handle a worker leaving the run; a hook for subclasses."""
 
     def _reset_worker(self, worker: int) -> None:
-        """Reset the state of a worker that joins."""
+        """Reset the algorithm's state for a worker that joins; a hook for subclasses."""
 
     def _compute_gradient(self, worker: int, replicas: Replicas) -> None:
-        """Compute the worker's gradient if it is missing, in one batch with all other missing ones."""
+        """Compute a worker's gradient unless it is known, batched with all other workers' outstanding
+        gradients.
+        """
         if worker in self._unknown:
             workers = sorted(self._unknown)
             replicas.gradients(workers, [self.steps[other] for other in workers])
@@ -262,7 +282,7 @@ class Pairs:
     def _average_with_partner(self, worker: int, replicas: Replicas) -> None:
         partner = self._partner[worker]
         if partner in self._absent:
-            partner = self._draw_partner(worker)
+            partner = self._draw_random_partner(worker)
         if partner != NO_PARTNER:
             replicas.average(worker, partner)
             self.averages += 1
@@ -278,8 +298,8 @@ class Pairs:
         if continues:
             self._start_step(worker, replicas)
 
-    def _draw_partner(self, worker: int) -> int:
-        """Return a random partner that is present, or ``NO_PARTNER``."""
+    def _draw_random_partner(self, worker: int) -> int:
+        """Return a random live neighbour for ``worker`` to average with, or ``NO_PARTNER`` if it has none."""
         present = self._partners[worker]
         if self._absent:
             present = [j for j in present if j not in self._absent]
@@ -289,7 +309,7 @@ class Pairs:
             int(draw_uniform(self._seed, self.steps[worker], worker, RandomStream.PARTNER) * len(present))
         ]
 
-    def _on_join(self, worker: int, replicas: Replicas) -> None:
+    def _on_worker_join(self, worker: int, replicas: Replicas) -> None:
         near = find_donors(worker, self._neighbours, self._absent)
         if near:
             u = draw_uniform(self._seed, self._lives[worker], worker, RandomStream.GIVER)
@@ -299,7 +319,7 @@ class Pairs:
         self._start_step(worker, replicas)
 
 
-def _copy_value(value: Any) -> Any:
+def _copy_if_collection(value: Any) -> Any:
     """Return a set or list as a new list, and any other value unchanged."""
     return sorted(value) if isinstance(value, set) else [*value] if isinstance(value, list) else value
 

@@ -44,10 +44,11 @@ class StackedOptimizer(Optimizer):
         raise NotImplementedError
 
 
-def stack_optimizer(
+def build_stacked_optimizer(
     params: dict[str, nn.Parameter], model: nn.Module, make: OptimizerFactory
 ) -> StackedOptimizer:
-    """Return the optimizer that ``make`` builds for a model, applied to the parameters of all workers.
+    """Return one optimizer over the stacked parameters of all workers, which acts as if each worker had its
+    own ``make(model)``.
 
     Args:
         params: by name ``[W, *shape]``.
@@ -60,11 +61,12 @@ def stack_optimizer(
     stacked = {id(p): params[name] for name, p in model.named_parameters() if name in params}
     for group in single.param_groups:
         group["params"] = [stacked[id(p)] for p in group["params"]]
-    return BatchedOptimizer.convert(single, lambda worker: WorkerOptimizer(worker, params, model, make))
+    return BatchedOptimizer.convert(single, lambda worker: SingleWorkerOptimizer(worker, params, model, make))
 
 
-class WorkerOptimizer:
-    """One worker's optimizer, on its row of the stacked parameters; see :func:`stack_optimizer`.
+class SingleWorkerOptimizer:
+    """One simulated worker's optimizer, which updates that worker's slice of the ``[workers, *shape]``
+    parameters.
 
     Attributes:
         optimizer: the worker's optimizer.
@@ -83,27 +85,29 @@ class WorkerOptimizer:
 
     @torch.no_grad()
     def step(self) -> None:
-        """Take the worker's step."""
+        """Take an optimizer step on this worker's parameters, with its slice of the stacked gradients."""
         for row, stack in self.rows:
             row.grad = None if stack.grad is None else stack.grad[self._worker]
         self.optimizer.step()
 
 
 class PerWorkerOptimizer(StackedOptimizer):
-    """A separate optimizer for each worker's row of the stacked parameters; see :func:`stack_optimizer`."""
+    """Holds a separate optimizer for each simulated worker, for optimizers that are not elementwise and so
+    cannot step all workers at once.
+    """
 
     def __init__(self, params: dict[str, nn.Parameter], model: nn.Module, make: OptimizerFactory) -> None:
         super().__init__(list(params.values()), {})
         workers = len(next(iter(params.values())))
-        self._own = [WorkerOptimizer(worker, params, model, make) for worker in range(workers)]
+        self._own = [SingleWorkerOptimizer(worker, params, model, make) for worker in range(workers)]
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
-        """Step the optimizer of every worker that is not idle."""
+        """Step the optimizer of every worker, except those listed in ``idle``."""
         for worker in range(len(self._own)):
             if worker not in self.idle:
-                self.step_row(worker)
+                self.step_worker(worker)
 
-    def step_row(self, worker: int) -> None:
+    def step_worker(self, worker: int) -> None:
         """Step the optimizer of one worker."""
         self._own[worker].step()
 
@@ -129,11 +133,11 @@ class BatchedOptimizer(StackedOptimizer):
     so it gets a separate optimizer; the others are still stepped together.
     """
 
-    _make: Callable[[int], WorkerOptimizer]
-    _own: dict[int, WorkerOptimizer]
+    _make: Callable[[int], SingleWorkerOptimizer]
+    _own: dict[int, SingleWorkerOptimizer]
 
     @staticmethod
-    def convert(optimizer: Optimizer, make: Callable[[int], WorkerOptimizer]) -> BatchedOptimizer:
+    def convert(optimizer: Optimizer, make: Callable[[int], SingleWorkerOptimizer]) -> BatchedOptimizer:
         """Turn ``optimizer`` into a ``BatchedOptimizer`` in place; it remains an instance of its class."""
         kind = type(optimizer)
         optimizer.__class__ = type(kind.__name__, (BatchedOptimizer, kind), {})
@@ -143,9 +147,9 @@ class BatchedOptimizer(StackedOptimizer):
         return together
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
-        """Take the step of all workers but the idle ones."""
+        """Take an optimizer step for all workers at once, except those listed in ``idle``."""
         for worker in self.idle - self._own.keys():
-            self._own[worker] = self._split_off(worker)
+            self._own[worker] = self._create_separate_optimizer(worker)
         separate = list(self._own)
         params = [p.detach() for group in self.param_groups for p in group["params"] if separate]
         before = [p[separate] for p in params]
@@ -160,7 +164,7 @@ class BatchedOptimizer(StackedOptimizer):
         """Give a worker that joins a fresh optimizer of its own."""
         self._own[worker] = self._make(worker)
 
-    def _split_off(self, worker: int) -> WorkerOptimizer:
+    def _create_separate_optimizer(self, worker: int) -> SingleWorkerOptimizer:
         """Return a separate optimizer for one worker, initialized with its slice of the shared state."""
         own = self._make(worker)
         for row, stack in own.rows:

@@ -11,10 +11,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hf_decentral import pictures
-from hf_decentral.simulator.tables import RunGroup, Runs, group_runs, select_finite, subtract_optimum
+from hf_decentral.simulator.tables import (
+    RunGroup,
+    Runs,
+    group_runs,
+    select_runs_with_finite_loss,
+    subtract_optimum,
+)
 
 
-class Axis(NamedTuple):
+class PlotAxis(NamedTuple):
     """A measured quantity that can be plotted on an axis."""
 
     name: str  # in file names
@@ -24,16 +30,16 @@ class Axis(NamedTuple):
 
 
 X_AXES = (
-    Axis("steps", "step", "optimizer steps"),
-    Axis("bytes", "sent_bytes", "MB sent by a worker"),
-    Axis("time", "seconds", "virtual seconds"),
+    PlotAxis("steps", "step", "optimizer steps"),
+    PlotAxis("bytes", "sent_bytes", "MB sent by a worker"),
+    PlotAxis("time", "seconds", "virtual seconds"),
 )
 Y_AXES = (
-    Axis("loss", "loss", "validation loss of the mean model", 2.0),
-    Axis("consensus", "consensus_distance", "consensus distance", 100.0),
-    Axis("accuracy", "accuracy", "validation accuracy of the mean model"),
-    Axis("sharpness", "sharpness", "mean loss of the workers above that of their mean", 100.0),
-    Axis("effective_lr", "effective_lr", "effective learning rate", 100.0),
+    PlotAxis("loss", "loss", "validation loss of the mean model", 2.0),
+    PlotAxis("consensus", "consensus_distance", "consensus distance", 100.0),
+    PlotAxis("accuracy", "accuracy", "validation accuracy of the mean model"),
+    PlotAxis("sharpness", "sharpness", "mean loss of the workers above that of their mean", 100.0),
+    PlotAxis("effective_lr", "effective_lr", "effective learning rate", 100.0),
 )
 _LINE_STYLES: tuple[Any, ...] = ("-", "--", ":", "-.", (0, (6, 1, 1, 1, 1, 1)), (0, (8, 3)))
 _MAX_LABELS, _LABELS_IF_CROWDED = 10, 6  # with more than 10 curves, only 6 get a colour and a label
@@ -45,8 +51,8 @@ _MINOR_TICKS_RATIO = 100  # a logarithmic axis that spans less has ticks between
 _MAX_DECADES = 6.0  # shown below the largest value of a logarithmic axis
 
 
-class Curve(NamedTuple):
-    """The median, minimum and maximum over a group's seeds, ``[T]`` each, at the positions ``x``.
+class PlotCurve(NamedTuple):
+    """One plotted curve: a metric's median, minimum and maximum over the seeds of a run, at each ``x``.
 
     ``seeds`` is the number of requested seeds.
     """
@@ -68,14 +74,14 @@ def plot_runs(runs: Runs, folder: Path, title: str, seeds: int) -> list[Path]:
             the others.
     """
     known = all(run.get("optimum") is not None for run in runs)
-    groups = group_runs([_shift_losses(run) for run in runs] if known else runs)
-    styles = _assign_styles(groups)
+    groups = group_runs([_subtract_optimum_from_losses(run) for run in runs] if known else runs)
+    styles = _assign_line_styles(groups)
     written = []
     for y_axis in Y_AXES:
         if known and y_axis.key == "loss":
             y_axis = y_axis._replace(label="validation loss of the mean model above the optimum")
         for x_axis in X_AXES:
-            drawn = (_compute_curve(group, x_axis.key, y_axis.key, seeds) for group in groups)
+            drawn = (_compute_median_curve(group, x_axis.key, y_axis.key, seeds) for group in groups)
             curves = [curve for curve in drawn if curve is not None]
             if curves:
                 path = folder / f"{y_axis.name}_{x_axis.name}.png"
@@ -84,7 +90,7 @@ def plot_runs(runs: Runs, folder: Path, title: str, seeds: int) -> list[Path]:
     return written
 
 
-def _shift_losses(run: Mapping[str, Any]) -> Mapping[str, Any]:
+def _subtract_optimum_from_losses(run: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a copy of the run with the optimum subtracted from each loss."""
     return {
         **run,
@@ -92,12 +98,13 @@ def _shift_losses(run: Mapping[str, Any]) -> Mapping[str, Any]:
     }
 
 
-def _compute_curve(group: RunGroup, x_key: str, y_key: str, seeds: int) -> Curve | None:
-    """Return the curve of the seeds with a finite loss, or of all if every seed diverged.
+def _compute_median_curve(group: RunGroup, x_key: str, y_key: str, seeds: int) -> PlotCurve | None:
+    """Return the curve of ``y_key`` over ``x_key`` for runs that differ only in seed; None without finite
+    values.
 
-    Return None if there is no finite value to plot.
+    Diverged seeds are left out, unless all diverged.
     """
-    runs = select_finite(group.runs) or group.runs
+    runs = select_runs_with_finite_loss(group.runs) or group.runs
     count = min(len(run["points"]) for run in runs)
     xs, ys = (
         np.array([[point.get(key) for point in run["points"][:count]] for run in runs], dtype=float)
@@ -105,23 +112,26 @@ def _compute_curve(group: RunGroup, x_key: str, y_key: str, seeds: int) -> Curve
     )
     if not np.isfinite(xs + ys).any():
         return None
-    return Curve(group, np.median(xs, 0), np.median(ys, 0), ys.min(0), ys.max(0), seeds)
+    return PlotCurve(group, np.median(xs, 0), np.median(ys, 0), ys.min(0), ys.max(0), seeds)
 
 
 def find_common_topology(groups: Sequence[RunGroup]) -> str | None:
-    """Return the topology shared by all algorithms without one of their own; None if there are several."""
+    """Return the topology that the plotted runs share, so that labels can omit it; None if there are several.
+
+    Algorithms with a fixed topology of their own do not count.
+    """
     ran = {(group.algorithm, group.topology) for group in groups}
     times = Counter(topology for _, topology in ran).most_common(2)
     several = len({algorithm for algorithm, _ in ran}) < len(ran)
     return times[0][0] if len(times) == 1 or (not several and times[0][1] > times[1][1]) else None
 
 
-def _make_label(group: RunGroup, common: str | None) -> str:
-    """Return a curve's label: its algorithm, and its topology unless that is the common one."""
-    return group.algorithm if group.topology == common else f"{group.algorithm}, {group.topology}"
+def _make_curve_label(group: RunGroup, common_topology: str | None) -> str:
+    """Return a curve's label: its algorithm, and its topology unless that is ``common_topology``."""
+    return group.algorithm if group.topology == common_topology else f"{group.algorithm}, {group.topology}"
 
 
-def _assign_styles(groups: Sequence[RunGroup]) -> dict[str, dict[str, Any]]:
+def _assign_line_styles(groups: Sequence[RunGroup]) -> dict[str, dict[str, Any]]:
     """Return each label's line style: colour by algorithm, dashes by topology.
 
     With a single algorithm, the colour shows the topology. If there are many curves, all but the best-known
@@ -136,7 +146,11 @@ def _assign_styles(groups: Sequence[RunGroup]) -> dict[str, dict[str, Any]]:
         for group in groups:
             if name == (group.algorithm if several else group.topology):
                 dash = _LINE_STYLES[topologies.index(group.topology) % len(_LINE_STYLES)] if several else "-"
-                styles[_make_label(group, common)] = {"color": colour, "linestyle": dash, "linewidth": 1.4}
+                styles[_make_curve_label(group, common)] = {
+                    "color": colour,
+                    "linestyle": dash,
+                    "linewidth": 1.4,
+                }
     if len(styles) > _MAX_LABELS:
         for label in list(styles)[_LABELS_IF_CROWDED:]:
             styles[label] = {"color": pictures.GREY, "linestyle": "-", "linewidth": 0.8, "zorder": 1}
@@ -144,9 +158,13 @@ def _assign_styles(groups: Sequence[RunGroup]) -> dict[str, dict[str, Any]]:
 
 
 def _build_figure(
-    curves: Sequence[Curve], styles: Mapping[str, dict[str, Any]], x_axis: Axis, y_axis: Axis, title: str
+    curves: Sequence[PlotCurve],
+    styles: Mapping[str, dict[str, Any]],
+    x_axis: PlotAxis,
+    y_axis: PlotAxis,
+    title: str,
 ) -> Any:
-    """Build a figure with a column of panels for each skew, and a row for each number of workers."""
+    """Build a grid of plots with a column for each data skew, and a row for each number of workers."""
     skews = list(dict.fromkeys(curve.group.skew for curve in curves))
     worker_counts = list(dict.fromkeys(curve.group.workers for curve in curves))
     common = find_common_topology([curve.group for curve in curves])
@@ -154,7 +172,7 @@ def _build_figure(
     panels = figure.subplots(len(worker_counts), len(skews), squeeze=False, sharex=True, sharey=True)
     for curve in curves:
         axes = panels[worker_counts.index(curve.group.workers)][skews.index(curve.group.skew)]
-        label = _make_label(curve.group, common)
+        label = _make_curve_label(curve.group, common)
         _draw_curve(axes, curve, {"label": label, **styles[label]})
     for row, workers in enumerate(worker_counts):
         for column, skew in enumerate(skews):
@@ -165,7 +183,7 @@ def _build_figure(
         panels[row][0].set_ylabel(y_axis.label)
     for axes in panels[-1]:
         axes.set_xlabel(x_axis.label)
-    _set_scales(panels[0][0], curves, x_axis, y_axis)
+    _set_axis_scales(panels[0][0], curves, x_axis, y_axis)
     for axes in panels.flat:
         pictures.label_ends(axes, [line for line in axes.lines if line.get_color() != pictures.GREY], 8)
     title += f", {common}" if common else ""
@@ -177,10 +195,14 @@ def _build_figure(
     return figure
 
 
-def _describe_divergence(curves: Sequence[Curve], common: str | None) -> str:
-    """Return the lines of a panel's title that list the curves with missing seeds."""
+def _describe_divergence(curves: Sequence[PlotCurve], common_topology: str | None) -> str:
+    """Return subplot title lines that say, for each curve with diverged seeds, how many seeds are left."""
     left = [
-        (_make_label(curve.group, common), len(select_finite(curve.group.runs)), curve.seeds)
+        (
+            _make_curve_label(curve.group, common_topology),
+            len(select_runs_with_finite_loss(curve.group.runs)),
+            curve.seeds,
+        )
         for curve in curves
     ]
     lines = [f"\n{label}: {count} of {seeds} seeds" for label, count, seeds in left if count < seeds]
@@ -192,15 +214,15 @@ def _describe_divergence(curves: Sequence[Curve], common: str | None) -> str:
     return "".join(lines[:_MAX_DIVERGENCE_NOTES]) + more
 
 
-def _draw_curve(axes: Any, curve: Curve, style: Mapping[str, Any]) -> None:
-    """Draw the median and, unless the curve is grey, the band between the seeds' extremes."""
+def _draw_curve(axes: Any, curve: PlotCurve, style: Mapping[str, Any]) -> None:
+    """Draw a curve's median over seeds, and shade its min-max range unless it is a grey background curve."""
     axes.plot(curve.x, curve.median, **style)
     if len(curve.group.runs) > 1 and style["color"] != pictures.GREY:
         band = {"color": style["color"], "alpha": 0.15, "linewidth": 0}
         axes.fill_between(curve.x, curve.low, curve.high, **band)
 
 
-def _set_scales(axes: Any, curves: Sequence[Curve], x_axis: Axis, y_axis: Axis) -> None:
+def _set_axis_scales(axes: Any, curves: Sequence[PlotCurve], x_axis: PlotAxis, y_axis: PlotAxis) -> None:
     """Choose linear or logarithmic scales for all panels, and limits that clip diverged runs."""
     xs = [curve.x[curve.x > 0] for curve in curves]
     ends = [x.max() for x in xs if x.size]

@@ -14,12 +14,12 @@ if TYPE_CHECKING:
 TABLE = Table(
     "problem",
     {
-        "bilinear": Row(".simulator.games.build_bilinear", "a min-max game with a known equilibrium"),
+        "bilinear": Row(".simulator.games.build_bilinear_game", "a min-max game with a known equilibrium"),
         "char-gpt": Row(".simulator.networks.build_char_gpt", "a causal transformer on characters of a text"),
-        "logistic": Row(".simulator.convex.build_logistic", "logistic regression on synthetic data"),
+        "logistic": Row(".simulator.convex.build_logistic_problem", "logistic regression on synthetic data"),
         "mnist-cnn": Row(".simulator.networks.build_mnist_cnn", "a small convolutional network on digits"),
         "mnist-mlp": Row(".simulator.networks.build_mnist_mlp", "an MLP on digits"),
-        "quadratic": Row(".simulator.convex.build_quadratic", "quadratics with a known optimum"),
+        "quadratic": Row(".simulator.convex.build_quadratic_problem", "quadratics with a known optimum"),
     },
 )
 names = TABLE.names

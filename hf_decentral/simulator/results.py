@@ -28,7 +28,9 @@ _DISTANCE_CHUNK_SIZE = 1 << 14
 
 @dataclass(frozen=True)
 class Setup:
-    """The settings that determine a simulated run."""
+    """The settings of a simulated run: problem, algorithm, topology, workers, batch size, seed and data
+    split.
+    """
 
     problem: Problem
     algorithm: Algorithm
@@ -49,10 +51,13 @@ def make_optimizer_factory(algorithm: Algorithm) -> Callable[[nn.Module], Optimi
     return partial(table.build, algorithm.optimizer, **settings)
 
 
-def compute_consensus_distance(parts: Iterable[Tensor]) -> float:
-    """Return the consensus distance ``sqrt(mean_i ||x_i - mean||^2)`` of parameters in parts ``[K, P]``."""
+def compute_consensus_distance(chunks: Iterable[Tensor]) -> float:
+    """Return the consensus distance, the RMS distance of the workers' parameters from their mean.
+
+    The parameters are given in chunks ``[workers, elements]``.
+    """
     squares = 0.0
-    for part in parts:
+    for part in chunks:
         for columns in torch.split(part, _DISTANCE_CHUNK_SIZE, 1):  # chunked, to bound the float64 copy
             x = columns.double()
             squares += float((x - x.mean(0)).square().sum()) / len(x)
@@ -134,12 +139,12 @@ class Run:
 
     @property
     def loss(self) -> float:
-        """The final validation loss of the workers' mean."""
+        """The final validation loss of the workers' mean model."""
         return self.points[-1].loss
 
     @property
     def accuracy(self) -> float | None:
-        """The final accuracy of the workers' mean; None unless the problem is a classification."""
+        """The final accuracy of the workers' mean model; None unless the problem is a classification."""
         return self.points[-1].accuracy
 
     @property

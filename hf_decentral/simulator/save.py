@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.simulator.base import get_first_line
+from hf_decentral.simulator.base import get_error_summary
 
 INTERVAL_SECONDS = 60.0
 """Time from one checkpoint to the next; it grows with the time that writing one takes."""
@@ -24,7 +24,7 @@ _MAX_WRITE_SHARE = 0.05  # of the time of a run that writing may take
 _UNREADABLE = (OSError, RuntimeError, ValueError, KeyError, TypeError, EOFError, pickle.UnpicklingError)
 
 
-class Checkpoint:
+class SimulationCheckpoint:
     """The checkpoint file of a simulated run; ``about`` holds the settings that it must match."""
 
     def __init__(self, path: Path, about: dict[str, Any]) -> None:
@@ -42,7 +42,11 @@ class Checkpoint:
             about, state = content["about"], content["state"]
         except _UNREADABLE as error:
             foreign = isinstance(error, pickle.UnpicklingError)
-            why = "it holds objects other than tensors and plain values" if foreign else get_first_line(error)
+            why = (
+                "it holds objects other than tensors and plain values"
+                if foreign
+                else get_error_summary(error)
+            )
             raise CheckpointError(
                 f"{str(self._path)!r} cannot be read as a checkpoint of a simulated run ({why})",
                 "expected a file that simulate(save=...) wrote, or none",
@@ -58,7 +62,7 @@ class Checkpoint:
         return dict(state)
 
     @property
-    def due(self) -> bool:
+    def is_write_due(self) -> bool:
         """Whether the next periodic checkpoint is due."""
         return monotonic() >= self._next
 
@@ -75,7 +79,7 @@ class Checkpoint:
             os.replace(temporary, self._path)
         except (OSError, RuntimeError) as error:
             raise CheckpointError(
-                f"checkpoint {str(self._path)!r} cannot be written ({get_first_line(error)})",
+                f"checkpoint {str(self._path)!r} cannot be written ({get_error_summary(error)})",
                 "expected a file in a folder with room for all parameters and the optimizer's state",
                 "name another file with save=..., or leave save out",
             ) from error

@@ -22,7 +22,7 @@ Indices = NDArray[np.int64]
 
 
 @dataclass(frozen=True)
-class Shards:
+class DataShards:
     """The assignment of training samples to workers."""
 
     order: Indices  # ``[N]``, sample indices, those of worker 0 first
@@ -31,7 +31,7 @@ class Shards:
 
     @property
     def workers(self) -> int:
-        """Number of workers, ``W``."""
+        """The number of workers."""
         return len(self.starts) - 1
 
     def get_indices(self, worker: int) -> Indices:
@@ -39,7 +39,9 @@ class Shards:
         return self.order[self.starts[worker] : self.starts[worker + 1]]
 
     def draw_batch(self, step: int, size: int) -> Tensor:
-        """Return the sample indices of a step, ``[W, size]``, drawn from each shard with replacement."""
+        """Return each worker's sample indices for a step, ``[workers, size]``, drawn from its shard with
+        replacement.
+        """
         drawn = np.random.default_rng((_BATCH_STREAM, self.seed, step)).random((self.workers, size))
         sizes = np.diff(self.starts)[:, None]
         # A product that is rounded up to the size would be the first sample of the next worker.
@@ -47,7 +49,7 @@ class Shards:
         return torch.from_numpy(self.order[self.starts[:-1, None] + inside])
 
 
-def split_samples(problem: Problem, workers: int, skew: float | None = None, seed: int = 0) -> Shards:
+def split_samples(problem: Problem, workers: int, skew: float | None = None, seed: int = 0) -> DataShards:
     """Split the training samples into shards whose sizes differ by at most one.
 
     Args:
@@ -69,12 +71,16 @@ def split_samples(problem: Problem, workers: int, skew: float | None = None, see
     mixed = rng.permutation(samples)
     starts = np.arange(workers + 1, dtype=np.int64) * samples // workers
     if skew is not None:
-        mixed = _skew_samples(assign_groups(problem).numpy()[mixed], mixed, np.diff(starts), skew, rng)
-    return Shards(mixed, starts, seed)
+        mixed = _reorder_for_non_iid_split(
+            get_sample_group_labels(problem).numpy()[mixed], mixed, np.diff(starts), skew, rng
+        )
+    return DataShards(mixed, starts, seed)
 
 
-def assign_groups(problem: Problem) -> Tensor:
-    """Return the group of each training sample, ``[N]``, by which shards are skewed."""
+def get_sample_group_labels(problem: Problem) -> Tensor:
+    """Return a group label (such as the class) for each training sample; non-IID shards are skewed by these
+    labels.
+    """
     targets = problem.train[1]
     if problem.groups is not None:
         return problem.groups.long().cpu()
@@ -86,10 +92,11 @@ def assign_groups(problem: Problem) -> Tensor:
     return deciles
 
 
-def _skew_samples(
+def _reorder_for_non_iid_split(
     groups: Indices, samples: Indices, sizes: Indices, skew: float, rng: np.random.Generator
 ) -> Indices:
-    """Reorder the samples ``[N]`` so that each worker's come mostly from a few groups.
+    """Reorder the sample indices for a non-IID split, so that each worker's consecutive share comes mostly
+    from a few groups (such as classes).
 
     Args:
         groups: ``[N]``, the group of each sample.
@@ -105,17 +112,19 @@ def _skew_samples(
     taken: list[Indices] = [np.empty(0, np.int64)] * len(sizes)
     for worker in rng.permutation(len(sizes)):
         shares = rng.dirichlet(np.maximum(skew * whole * len(kinds), 1e-3))
-        counts = _draw_group_counts(int(sizes[worker]), shares, left, rng)
+        counts = _draw_samples_per_group(int(sizes[worker]), shares, left, rng)
         ends = left.copy()
         left = left - counts
         taken[worker] = np.concatenate([pile[a:b] for pile, a, b in zip(piles, left, ends, strict=True)])
     return np.concatenate(taken)
 
 
-def _draw_group_counts(
+def _draw_samples_per_group(
     size: int, shares: NDArray[np.float64], left: Indices, rng: np.random.Generator
 ) -> Indices:
-    """Draw how many samples a worker takes from each group, limited by how many are ``left``."""
+    """Draw how many of a worker's ``size`` samples come from each group (such as a class), with probabilities
+    ``shares`` and at most ``left`` per group.
+    """
     counts = np.zeros_like(left)
     while missing := size - int(counts.sum()):
         room = left - counts

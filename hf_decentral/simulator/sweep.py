@@ -37,7 +37,7 @@ _SHARED_FLAGS = (
 
 
 @dataclass(frozen=True)
-class Combination:
+class SweepCombination:
     """The settings in which one run of a sweep differs from the others."""
 
     algorithm: str
@@ -53,12 +53,12 @@ class Combination:
         return f"{where}, {format_skew(self.skew)}, seed {self.seed}"
 
 
-def list_combinations(settings: SweepSettings) -> list[Combination]:
+def list_combinations(settings: SweepSettings) -> list[SweepCombination]:
     """Return the runs in execution order: all runs of one seed come before the next seed's.
 
     An algorithm with its own topology runs once per number of workers, not once per topology.
     """
-    planned: dict[Combination, None] = {}
+    planned: dict[SweepCombination, None] = {}
     for seed, skew, workers, topology, name in product(
         settings.seed_numbers,
         settings.skews,
@@ -70,11 +70,11 @@ def list_combinations(settings: SweepSettings) -> list[Combination]:
         # If the algorithm accepts no period, the run itself reports that.
         rounds = replace(algorithm, period=settings.period or algorithm.period).rounds(topology)
         own = topology if algorithm.takes_any_topology else rounds
-        planned[Combination(name, own, workers, skew, settings.get_lr(name), seed)] = None
+        planned[SweepCombination(name, own, workers, skew, settings.get_lr(name), seed)] = None
     return list(planned)
 
 
-def describe_run(settings: SweepSettings, combination: Combination) -> dict[str, Any]:
+def describe_run(settings: SweepSettings, combination: SweepCombination) -> dict[str, Any]:
     """Return everything that a run's result depends on, as the key under which it is stored."""
     shared = {name: getattr(settings, name) for name in _SHARED_FLAGS}
     # Only if set, so that runs stored before these flags existed are still found.
@@ -114,7 +114,10 @@ class RunStore:
         return run if isinstance(run, dict) else None
 
     def write(self, description: dict[str, Any], run: Mapping[str, Any]) -> dict[str, Any]:
-        """Store a finished run atomically, delete its checkpoint, and return it as :meth:`read` would."""
+        """Store a finished run atomically and delete its checkpoint.
+
+        Return the run as it would be read back from JSON.
+        """
         content: dict[str, Any] = files.to_jsonable({"about": description, "run": run})
         files.write_json(self._get_path(description), content)
         self.delete_checkpoint(description)
@@ -140,7 +143,7 @@ class SweepResult(NamedTuple):
     """The finished and the failed runs of a sweep, as dicts for JSON."""
 
     runs: list[dict[str, Any]]  # ``Run.as_dict()``, plus the problem's ``optimum`` or None
-    refused: list[dict[str, Any]]  # a `Combination` (seed None: all of them) and the ``reason``
+    refused: list[dict[str, Any]]  # a `SweepCombination` (seed None: all of them) and the ``reason``
 
 
 class SweepRunner:
@@ -154,7 +157,7 @@ class SweepRunner:
     def run(self) -> SweepResult:
         """Run all combinations; one that fails is listed in ``refused`` and does not stop the others."""
         outcome = SweepResult([], [])
-        invalid: set[Combination] = set()  # failed for every seed; stored with seed 0
+        invalid: set[SweepCombination] = set()  # failed for every seed; stored with seed 0
         planned = list_combinations(self._settings)
         with tqdm(planned, desc="runs", unit="run", disable=None) as bar:
             for number, combination in enumerate(bar, 1):
@@ -179,11 +182,11 @@ class SweepRunner:
                     tqdm.write(f"{number}/{len(planned)} {combination}: {result}", file=sys.stderr)
         return outcome
 
-    def _load_or_simulate(self, combination: Combination) -> dict[str, Any]:
+    def _load_or_simulate(self, combination: SweepCombination) -> dict[str, Any]:
         """Return the stored run if ``--resume`` finds one; otherwise simulate and store it."""
         settings, seed = self._settings, combination.seed
         # Check first: building an oversized problem would itself take minutes and much memory.
-        footprint.check_lower_bound(combination.workers, settings.dim or 1)
+        footprint.check_parameters_fit_in_memory(combination.workers, settings.dim or 1)
         if self._problem is None or self._problem[0] != seed:
             self._problem = None
             self._problem = seed, problems.build(settings.problem, settings.dim, seed)
@@ -199,7 +202,7 @@ class SweepRunner:
         )
 
     def _simulate_combination(
-        self, combination: Combination, problem: Problem, checkpoint: Path
+        self, combination: SweepCombination, problem: Problem, checkpoint: Path
     ) -> dict[str, Any]:
         """Simulate one combination, resuming from its checkpoint if there is one."""
         settings = self._settings
@@ -219,13 +222,13 @@ class SweepRunner:
                 skew=combination.skew,
                 record=settings.record,
                 cluster=settings.build_cluster(combination.workers),
-                deaths=settings.parse_times("deaths"),
-                joins=settings.parse_times("joins"),
+                deaths=settings.parse_death_or_join_times("deaths"),
+                joins=settings.parse_death_or_join_times("joins"),
                 progress=lambda done: bar.update(done - bar.n) and None,
                 save=checkpoint,
                 batch=settings.batch_size,
                 nan=settings.nan,
-                deadline=settings.get_algorithm_value("deadline", combination.algorithm),
+                deadline=settings.get_flag_value_for_algorithm("deadline", combination.algorithm),
                 diagnostics=settings.diagnostics,
             )
         # Use the requested names, by which the report groups the runs.

@@ -38,8 +38,10 @@ _clock_option = partial(option, rich_help_panel="Virtual time, deaths and joins"
 _output_option = partial(option, rich_help_panel="Output")
 
 
-def list_event_rules() -> set[str]:
-    """Return the names of the asynchronous algorithms' event rules, without importing torch."""
+def list_async_rule_names() -> set[str]:
+    """Return the names of the asynchronous update rules, such as ``swarm`` and ``server``, without importing
+    torch.
+    """
     methods = (row.averaging for row in algorithms.TABLE.values() if row.alone)
     return {method.partition("(")[0] for method in methods} - {"plain"}
 
@@ -117,35 +119,45 @@ class SweepSettings:
     delay: int | None = _training_option("Local steps that an exchange may take. Default: the algorithm's.")
 
     def check(self) -> None:
-        """Reject values that no run can use. Names come first, because their checks do not import torch."""
+        """Raise if a flag has a value that no run of the sweep can use.
+
+        Names are checked first, which needs no import of torch.
+        """
         check_minimums(self, steps=1, dim=1, batch_size=1, period=1, record=1, delay=0)
         check_name("problem", self.problem, problems.names())
         check_name("order", self.order, ORDERS)
         check_name("NaN policy", self.nan, NAN)
-        rule = (self.averaging or "").partition("(")[0].strip() in list_event_rules()
+        rule = (self.averaging or "").partition("(")[0].strip() in list_async_rule_names()
         if rule:
             from hf_decentral.simulator.event_rules import parse_rule
 
             parse_rule(str(self.averaging))
         else:
             check_averaging(self.averaging)
-        self.get_algorithm_value("deadline", self.algorithm_names[0])
+        self.get_flag_value_for_algorithm("deadline", self.algorithm_names[0])
         self.get_lr(self.algorithm_names[0])
-        _ = self.parse_times("deaths"), self.parse_times("joins"), self.seed_numbers, self.skews
+        _ = (
+            self.parse_death_or_join_times("deaths"),
+            self.parse_death_or_join_times("joins"),
+            self.seed_numbers,
+            self.skews,
+        )
         for name in self.topology_names:
-            self._check_any_worker_count(partial(topology.build, name))
-        self._check_any_worker_count(self.build_cluster)
+            self._check_valid_for_some_worker_count(partial(topology.build, name))
+        self._check_valid_for_some_worker_count(self.build_cluster)
         if self.averaging is not None and not rule:
             from hf_decentral import averaging
 
             averaging.build(self.averaging)  # checks its numeric arguments
 
-    def _check_any_worker_count(self, make: Callable[[int], object]) -> None:
-        """Raise the SettingsError of ``make(workers)`` if it raises one for every number of workers."""
+    def _check_valid_for_some_worker_count(self, build: Callable[[int], object]) -> None:
+        """Check that ``build(workers)`` accepts at least one of the sweep's worker counts; otherwise re-raise
+        its SettingsError.
+        """
         problem: SettingsError | None = None
         for workers in self.worker_counts:
             try:
-                make(workers)
+                build(workers)
             except SettingsError as error:
                 problem = error
             except TopologyError:
@@ -166,7 +178,7 @@ class SweepSettings:
         if "ad_psgd" in self.algorithm_names and any(s in self.topology for s in ("every", "then", "above")):
             warnings.append("a schedule in --topology has no effect on ad_psgd: it averages in every step")
         if self.hosts is not None and self.link is None and self.latency is None:
-            unaffected = [name for name in self.topology_names if self._ignores_hosts(name)]
+            unaffected = [name for name in self.topology_names if self._topology_ignores_hosts(name)]
             if unaffected:
                 warnings.append(
                     f"--hosts has no effect on {', '.join(unaffected)}: the rounds do not depend on hosts, "
@@ -174,7 +186,7 @@ class SweepSettings:
                 )
         return warnings
 
-    def _ignores_hosts(self, name: str) -> bool:
+    def _topology_ignores_hosts(self, name: str) -> bool:
         """Return whether ``--hosts`` leaves a topology unchanged for all valid numbers of workers."""
         for workers in self.worker_counts:
             try:
@@ -229,7 +241,7 @@ class SweepSettings:
             "--skew", self.skew, parse_skew, "iid, or numbers above 0", "write for example iid,0.1"
         )
 
-    def parse_times(self, name: str) -> dict[int, float]:
+    def parse_death_or_join_times(self, name: str) -> dict[int, float]:
         """Parse ``--deaths`` or ``--joins`` into the time at which each listed worker leaves or joins."""
         return parse_worker_values(f"--{name}", getattr(self, name), "3=100")
 
@@ -246,10 +258,12 @@ class SweepSettings:
 
     def get_lr(self, algorithm: str) -> float:
         """Return an algorithm's learning rate: its entry in ``--lr``, the common one, or its default."""
-        return self.get_algorithm_value("lr", algorithm) or algorithms.build(algorithm).lr
+        return self.get_flag_value_for_algorithm("lr", algorithm) or algorithms.build(algorithm).lr
 
-    def get_algorithm_value(self, flag: str, algorithm: str) -> float | None:
-        """Return an algorithm's entry in ``--lr`` or ``--deadline``, else the flag's common value."""
+    def get_flag_value_for_algorithm(self, flag: str, algorithm: str) -> float | None:
+        """Return the value that a flag such as ``--lr 0.1,dadam=0.003`` gives an algorithm: its own entry,
+        else the common one, else None.
+        """
         text = getattr(self, flag)
         numbers: dict[str, float] = {}
         expected, advice = "numbers above 0", "write for example 0.1 or dpsgd=0.1,dadam=0.003"

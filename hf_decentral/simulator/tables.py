@@ -30,7 +30,7 @@ def group_runs(runs: Runs) -> list[RunGroup]:
     return [RunGroup._make((*shared, own)) for shared, own in groups.items()]
 
 
-def select_finite(runs: Runs) -> Runs:
+def select_runs_with_finite_loss(runs: Runs) -> Runs:
     """Return the runs that ended with a finite loss."""
     return [run for run in runs if run["loss"] is not None]
 
@@ -48,7 +48,7 @@ def subtract_optimum(run: Mapping[str, Any], loss: float | None) -> float | None
 
 
 def format_skew(skew: float | None) -> str:
-    """Format a Dirichlet alpha as ``--skew`` takes it; None is ``iid``."""
+    """Format a data skew (a Dirichlet alpha) as the flag ``--skew`` takes it; None becomes ``iid``."""
     return "iid" if skew is None else f"{skew:g}"
 
 
@@ -61,7 +61,9 @@ def format_mean_std(values: Sequence[float | None]) -> str:
 
 
 def _make_median_formatter(key: str, spec: str, scale: float = 1) -> Callable[[Runs], str]:
-    """Return a function that formats the median of ``key`` over runs, or over their last points."""
+    """Return a function that formats the median over runs of the metric ``key``, taken from each run's
+    summary or else its last measurement.
+    """
 
     def format_median(runs: Runs) -> str:
         known = [run.get(key, get_final_value(run, key)) for run in runs]
@@ -87,13 +89,14 @@ _COLUMNS: Mapping[str, Callable[[Runs], str]] = {
 
 
 def build_results_table(runs: Runs, title: str, seeds: int) -> Table:
-    """Return a table of final values with a row for each group; omit columns without values.
+    """Return a table of a sweep's final metrics, with one row for the runs that differ only in seed. Empty
+    columns are omitted.
 
     Args:
         seeds: the number of requested seeds. If some runs diverged, the row says so and shows the values of
             the others.
     """
-    groups = [group._replace(runs=select_finite(group.runs)) for group in group_runs(runs)]
+    groups = [group._replace(runs=select_runs_with_finite_loss(group.runs)) for group in group_runs(runs)]
     diverged = any(len(group.runs) < seeds for group in groups)
     skewed = len({group.skew for group in groups}) > 1
     empty = {

@@ -31,7 +31,10 @@ IntArray = npt.NDArray[np.int64]
 
 
 def _get_batch_range(number: int, batch_size: int | Fraction) -> tuple[int, int]:
-    """Return the start and end context of batch ``number``. Batches are numbered across all workers."""
+    """Return the start and end index of the sequences in batch ``number``.
+
+    Batches are numbered across all workers.
+    """
     return int(number * batch_size), int((number + 1) * batch_size)
 
 
@@ -56,7 +59,8 @@ class ContextBatches(Iterator[torch.Tensor]):
         workers: int = 1,
         seed: int = 0,
     ) -> None:
-        """Split ``tokens`` ``[T]`` into ``T // block_size`` contexts.
+        """Split the flat ``tokens`` into sequences (contexts) of ``block_size`` tokens, dropping the
+        remainder.
 
         Raises:
             DataError: there are fewer contexts than one global batch needs.
@@ -65,35 +69,38 @@ class ContextBatches(Iterator[torch.Tensor]):
         # An epoch holds whole cycles of batch sizes, so a step that spans two epochs has the same total.
         cycle_contexts, cycle_batches = Fraction(workers * batch_size).as_integer_ratio()
         if contexts < cycle_contexts:
-            raise _too_little_text_error("training", contexts, cycle_contexts, block_size, workers)
+            raise _make_too_little_text_error("training", contexts, cycle_contexts, block_size, workers)
         self.contexts: Tokens = tokens[: contexts * block_size].reshape(contexts, block_size)
         self.batch_size, self.worker, self.workers, self.seed = batch_size, worker, workers, seed
         self.per_epoch = contexts // cycle_contexts * cycle_batches
         self.epoch = self.taken = 0
-        self._order = self._shuffle_contexts()
+        self._order = self._shuffle_sequence_order()
 
-    def _shuffle_contexts(self) -> IntArray:
+    def _shuffle_sequence_order(self) -> IntArray:
         return np.random.default_rng((self.seed, self.epoch)).permutation(len(self.contexts))
 
     def __next__(self) -> torch.Tensor:
         if self.taken == self.per_epoch:
             self.epoch, self.taken = self.epoch + 1, 0
-            self._order = self._shuffle_contexts()
+            self._order = self._shuffle_sequence_order()
         first, end = _get_batch_range(self.taken * self.workers + self.worker, self.batch_size)
         self.taken += 1
         rows = self.contexts[self._order[first:end]]
         return torch.from_numpy(rows.astype(np.int64))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the epoch, and the number of contexts that all workers together have consumed in it."""
+        """Return the epoch, and the number of sequences that all workers together have consumed in it."""
         return {"epoch": self.epoch, "contexts": int(self.taken * self.workers * self.batch_size)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume after the consumed contexts. If the number of workers changed, round up to a whole step."""
+        """Resume at the saved position in the epoch.
+
+        If the number of workers changed, round up to a whole step.
+        """
         self.epoch = int(state["epoch"])
         step = self.workers * self.batch_size
         self.taken = min(self.per_epoch, -(-int(state["contexts"]) // step))
-        self._order = self._shuffle_contexts()
+        self._order = self._shuffle_sequence_order()
 
 
 class StreamBatches(Iterator[torch.Tensor]):
@@ -130,7 +137,7 @@ class StreamBatches(Iterator[torch.Tensor]):
                     yield next(tokenize([text], self.tokenizer))
             if empty:  # a whole epoch without any text for this worker
                 batch_size, block_size = self.shape
-                raise _too_little_text_error(
+                raise _make_too_little_text_error(
                     "training", 0, math.ceil(batch_size * self.workers), block_size, self.workers
                 )
             self.epoch, self.documents = self.epoch + 1, 0
@@ -165,7 +172,8 @@ class StreamBatches(Iterator[torch.Tensor]):
 def make_validation_batches(
     tokens: Tokens, block_size: int, batch_size: int, *, worker: int, workers: int, limit: int
 ) -> list[torch.Tensor]:
-    """Return this worker's share of the validation batches. Every run gets the same contexts.
+    """Return this worker's share of the validation batches. Every run gets the same sequences, whatever its
+    seed.
 
     Args:
         tokens: ``[V]`` validation tokens.
@@ -176,7 +184,7 @@ def make_validation_batches(
     """
     contexts = len(tokens) // block_size
     if contexts == 0:
-        raise _too_little_text_error("validation", 0, 1, block_size, 1)
+        raise _make_too_little_text_error("validation", 0, 1, block_size, 1)
     count = min(limit, contexts) if limit else contexts
     chosen = np.linspace(0, contexts - 1, count).round().astype(np.int64)[worker::workers]
     rows = tokens[: contexts * block_size].reshape(contexts, block_size)
@@ -220,7 +228,7 @@ class TokenBatches(Sampler[list[int]]):
         shuffle: bool = True,
         drop_longer_than: int | None = None,
     ) -> None:
-        """Split the rows into steps.
+        """Sort the dataset's rows by length, and group them into one global batch per step.
 
         Args:
             lengths: the token count of each row ``[N]``, or of its source and target ``[N, 2]``.
@@ -253,7 +261,7 @@ class TokenBatches(Sampler[list[int]]):
         self.epoch = 0
         self._rows: IntArray = rows
         self._lengths: IntArray = longest[rows]
-        self._steps = _split_into_steps(np.sort(self._lengths)[::-1], max_tokens, workers)
+        self._steps = _split_rows_into_global_batches(np.sort(self._lengths)[::-1], max_tokens, workers)
         if alone := int((self._lengths > max_tokens).sum()):
             logger.warning("%d pairs are longer than max_tokens=%d and are batched alone", alone, max_tokens)
 
@@ -276,8 +284,12 @@ class TokenBatches(Sampler[list[int]]):
             yield self._rows[order[start + self.worker : end : self.workers]].tolist()
 
 
-def _split_into_steps(longest_first: IntArray, max_tokens: int, workers: int) -> IntArray:
-    """Return the start and end ``[S, 2]`` of each step in the sorted rows, with at least ``workers`` rows."""
+def _split_rows_into_global_batches(longest_first: IntArray, max_tokens: int, workers: int) -> IntArray:
+    """Split rows sorted by length into global batches that fit ``max_tokens`` per worker and have at least
+    ``workers`` rows.
+
+    Return each one's start and end row, ``[steps, 2]``.
+    """
     fits = np.maximum(max_tokens // np.maximum(longest_first, 1), 1).tolist()
     rows = len(fits)
     starts = [0]
@@ -292,9 +304,11 @@ def _split_into_steps(longest_first: IntArray, max_tokens: int, workers: int) ->
     return np.stack([np.array(starts, np.int64), np.array(ends, np.int64)], axis=1)
 
 
-def _too_little_text_error(part: str, contexts: int, needed: int, block_size: int, workers: int) -> DataError:
+def _make_too_little_text_error(
+    split: str, contexts: int, needed: int, block_size: int, workers: int
+) -> DataError:
     return DataError(
-        f"the {part} text makes {contexts} contexts of {block_size} tokens",
+        f"the {split} text makes {contexts} contexts of {block_size} tokens",
         f"one step of {workers} worker{'s' if workers > 1 else ''} takes {needed}",
         "give more text, or lower --batch_size, --block_size or the number of workers",
     )

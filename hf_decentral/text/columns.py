@@ -14,18 +14,20 @@ TRANSLATION = "translation"
 
 
 class NumericText(str):
-    """A cell's text, marked as having been a number in the JSON file."""
+    """A string that was a number in the JSON file; the type lets readers detect columns of only numbers."""
 
 
 class JsonFloat(float):
-    """A float that keeps its spelling: ``1.50`` must not become ``1.5`` in a sentence."""
+    """A float parsed from JSON that keeps its original text, so that ``1.50`` does not become ``1.5`` in a
+    sentence.
+    """
 
     def __init__(self, text: str) -> None:
         self.text = text
 
 
 @dataclass(frozen=True)
-class Columns:
+class ColumnSelection:
     """The columns to read from each row of a dataset.
 
     Attributes:
@@ -39,22 +41,22 @@ class Columns:
     languages: bool = False
     advice: str = TEXT_ADVICE
 
-    def find(self, name: str, keys: Collection[str]) -> str:
+    def find_matching_key(self, name: str, keys: Collection[str]) -> str:
         """Return the key that matches ``name`` regardless of case, or ``name`` if none or several do."""
         if name in keys:
             return name
         for wanted in (name, re.split("[_-]", name)[0]) if self.languages else (name,):
-            found = [key for key in keys if _normalize_name(key) == _normalize_name(wanted)]
+            found = [key for key in keys if _normalize_column_name(key) == _normalize_column_name(wanted)]
             if len(found) == 1:
                 return found[0]
         return name
 
-    def present(self, keys: Collection[str]) -> list[str]:
-        """Return those of ``keys`` that are needed to read the columns."""
+    def select_matching_keys(self, keys: Collection[str]) -> list[str]:
+        """Return those of a row's or file's column names (``keys``) that hold the wanted columns."""
         names = (*self.names, TRANSLATION) if self.languages else self.names
-        return sorted({self.find(name, keys) for name in names}.intersection(keys))
+        return sorted({self.find_matching_key(name, keys) for name in names}.intersection(keys))
 
-    def texts(self, row: Mapping[str, Any], place: str, *, numbers: bool = False) -> list[str]:
+    def get_row_texts(self, row: Mapping[str, Any], place: str, *, numbers: bool = False) -> list[str]:
         """Return the row's text in each of the columns.
 
         Args:
@@ -62,11 +64,12 @@ class Columns:
             place: the row's location, for error messages.
             numbers: return JSON numbers as `NumericText` instead of refusing them.
         """
-        nested = row.get(self.find(TRANSLATION, row)) if self.languages else None
+        nested = row.get(self.find_matching_key(TRANSLATION, row)) if self.languages else None
         kind, cells = ("language", nested) if isinstance(nested, dict) else ("column", row)
-        keys = [self.find(name, cells) for name in self.names]
+        keys = [self.find_matching_key(name, cells) for name in self.names]
         return [
-            (numbers and _number_to_text(cells.get(key))) or get_text(cells, key, place, kind, self.advice)
+            (numbers and _number_to_text(cells.get(key)))
+            or get_cell_text(cells, key, place, kind, self.advice)
             for key in keys
         ]
 
@@ -77,11 +80,11 @@ def _number_to_text(value: Any) -> NumericText | None:
     return NumericText(value) if type(value) is int else None  # a bool is an int too
 
 
-def _normalize_name(name: str) -> str:
+def _normalize_column_name(name: str) -> str:
     return name.strip().casefold().replace("-", "_")
 
 
-def get_text(
+def get_cell_text(
     row: Mapping[str, Any], name: str, place: str, kind: str = "column", advice: str = TEXT_ADVICE
 ) -> str:
     """Return the text in ``row[name]``, or "" for null. Raise a DataError if it is missing or not text."""

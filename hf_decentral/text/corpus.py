@@ -17,10 +17,10 @@ from typing import Any
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, folders, hub, readers
-from hf_decentral.text.columns import Columns, get_text
+from hf_decentral.text.columns import ColumnSelection, get_cell_text
 from hf_decentral.text.hub import ALIASES, load_splits
 
-__all__ = ["ALIASES", "Corpus", "empty_dataset_error", "load_splits", "read_documents", "resolve"]
+__all__ = ["ALIASES", "Corpus", "load_splits", "make_empty_dataset_error", "read_documents", "resolve"]
 
 TINY = Path(__file__).parent / "tiny" / "text.txt"
 # Beside files like these, CSV and JSON files are usually metadata, and are not read.
@@ -55,7 +55,7 @@ class Corpus:
 
     def train(self, fraction: float, skip: int = 0) -> Iterator[tuple[int, str]]:
         """Yield the index and text of each training document, starting at index ``skip``."""
-        period = self._get_holdout_period(fraction)
+        period = self._get_validation_stride(fraction)
         for number, text in enumerate(self.documents(skip), start=skip):
             if period == 0 or number % period != period // 2:
                 yield number, text
@@ -67,10 +67,10 @@ class Corpus:
         """
         if self.held_out is not None:
             return self.held_out()
-        period = self._get_holdout_period(fraction)
+        period = self._get_validation_stride(fraction)
         return itertools.islice(self.documents(0), period // 2, None, period)
 
-    def _get_holdout_period(self, fraction: float) -> int:
+    def _get_validation_stride(self, fraction: float) -> int:
         return 0 if self.held_out is not None else max(2, round(1 / fraction))
 
 
@@ -92,19 +92,19 @@ def resolve(dataset: str | None, text_column: str = "text", *, streaming: bool =
         return _open_hub_corpus(dataset, dataset, None, text_column, streaming)
     if path.exists():
         return _open_local_corpus(dataset, path, text_column)
-    if hub.is_path(dataset):
+    if hub.looks_like_path(dataset):
         raise DataError(
             f"there is no file or folder {dataset!r}",
             f"--dataset is {_FORMATS}, a folder of them, or the id of a dataset on the Hub",
             "check the path",
         )
     name, _, config = dataset.partition(":")
-    return _open_hub_corpus(dataset, hub.resolve_id(name), config or None, text_column, streaming)
+    return _open_hub_corpus(dataset, hub.resolve_dataset_id(name), config or None, text_column, streaming)
 
 
 def _open_local_corpus(name: str, path: Path, column: str) -> Corpus:
     files = _list_data_files(path)
-    train, valid = _split_folder(path, files, column) if path.is_dir() else (files, [])
+    train, valid = _split_train_validation_files(path, files, column) if path.is_dir() else (files, [])
     reported: set[Path] = set()
 
     def read(files: list[Path]) -> Iterator[str]:
@@ -119,7 +119,7 @@ def _open_local_corpus(name: str, path: Path, column: str) -> Corpus:
                 reported.add(file)
                 folders.warn_about_files(path, [file], "no text, skipped")
         if not found:
-            raise empty_dataset_error(str(files[0] if len(files) == 1 else path))
+            raise make_empty_dataset_error(str(files[0] if len(files) == 1 else path))
 
     return Corpus(
         name,
@@ -129,9 +129,11 @@ def _open_local_corpus(name: str, path: Path, column: str) -> Corpus:
     )
 
 
-def _split_folder(folder: Path, files: list[Path], column: str) -> tuple[list[Path], list[Path]]:
-    """Return the training and validation files that are not blank."""
-    blank = {file for file in files if _is_blank(file, column)}
+def _split_train_validation_files(
+    folder: Path, files: list[Path], column: str
+) -> tuple[list[Path], list[Path]]:
+    """Split a folder's text files into training and validation files by their names, skipping blank ones."""
+    blank = {file for file in files if _is_blank_file(file, column)}
     train, valid = folders.assign_text_splits(folder, files, blank)
     if not train:
         raise DataError(
@@ -143,30 +145,30 @@ def _split_folder(folder: Path, files: list[Path], column: str) -> tuple[list[Pa
     return train, valid
 
 
-def _is_blank(file: Path, column: str) -> bool:
+def _is_blank_file(file: Path, column: str) -> bool:
     try:
         return file.stat().st_size <= _SMALL_BYTES and not any(_iter_documents(file, column))
     except (OSError, DataError):  # reported if the file is used
         return False
 
 
-def _list_folder(folder: Path) -> list[Path]:
+def _list_text_files(folder: Path) -> list[Path]:
     """Return the files of a folder that hold its text, and warn about the others."""
     visible = [
         file
         for file in folders.list_files(folder)
-        if not (folders.is_notice(file) and decoding.get_extension(file) in MARKDOWN)
+        if not (folders.is_readme_or_license(file) and decoding.get_extension(file) in MARKDOWN)
     ]
-    preferred = (*SUFFIXES, *MARKDOWN) if folders.select_files(visible, (".txt",)) else SUFFIXES
-    if files := folders.select_files(visible, preferred, readers.EXTENSIONS, MARKDOWN):
-        folders.warn_skipped(folder, visible, files)
+    preferred = (*SUFFIXES, *MARKDOWN) if folders.select_files_by_extension(visible, (".txt",)) else SUFFIXES
+    if files := folders.select_files_by_extension(visible, preferred, readers.EXTENSIONS, MARKDOWN):
+        folders.warn_about_skipped_files(folder, visible, files)
     return files
 
 
 def _list_data_files(path: Path) -> list[Path]:
     """Return the sorted files to read: ``path`` itself, or the supported files below it if it is a folder."""
     if path.is_dir():
-        files = _list_folder(path)
+        files = _list_text_files(path)
     else:
         files = [path] if decoding.get_extension(path) in (*SUFFIXES, *MARKDOWN, *readers.EXTENSIONS) else []
     if not files:
@@ -190,20 +192,20 @@ def read_documents(path: Path, column: str) -> Iterator[str]:
     """
     texts = _iter_documents(path, column)
     if not (first := next(texts, "")):
-        raise empty_dataset_error(str(path))
+        raise make_empty_dataset_error(str(path))
     yield first
     yield from texts
 
 
 def _iter_documents(path: Path, column: str) -> Iterator[str]:
     if decoding.get_extension(path) in readers.EXTENSIONS:
-        texts: Iterator[str] = (text for (text,) in readers.read_rows(path, Columns((column,))))
+        texts: Iterator[str] = (text for (text,) in readers.read_rows(path, ColumnSelection((column,))))
     else:
         texts = _read_plain_text(path)
     for text in texts:
         if text.strip():
             # JSON can contain lone surrogates, which tokenizers reject.
-            yield text if decoding.is_unicode(text) else decoding.SURROGATES.sub("\ufffd", text)
+            yield text if decoding.is_utf8_encodable(text) else decoding.SURROGATES.sub("\ufffd", text)
 
 
 def _read_plain_text(path: Path) -> Iterator[str]:
@@ -225,14 +227,14 @@ def _open_hub_corpus(label: str, name: str, config: str | None, column: str, str
     held = next((splits[split] for split in HELD_OUT if split in splits), None)
     # The columns of some streams are only known once they are read.
     columns: Sequence[str] = train.column_names or list(next(iter(train), {}))
-    column = Columns((column,)).find(column, columns)
-    get_text(dict.fromkeys(columns), column, repr(label))
+    column = ColumnSelection((column,)).find_matching_key(column, columns)
+    get_cell_text(dict.fromkeys(columns), column, repr(label))
     fingerprints = [getattr(split, "_fingerprint", "") for split in (train, held)]
 
     def read(rows: Any) -> Iterator[str]:
         # Keep blank documents: `skip` relies on document indices being row indices.
         for batch in rows.select_columns([column]).iter(batch_size=256):
-            yield from (get_text({column: text}, column, repr(label)) for text in batch[column])
+            yield from (get_cell_text({column: text}, column, repr(label)) for text in batch[column])
 
     return Corpus(
         label,
@@ -243,6 +245,6 @@ def _open_hub_corpus(label: str, name: str, config: str | None, column: str, str
     )
 
 
-def empty_dataset_error(name: str) -> DataError:
+def make_empty_dataset_error(name: str) -> DataError:
     """Return the error for a file or dataset that contains no text."""
     return DataError(f"{name!r} holds no text", "expected at least one document", "give another dataset")

@@ -25,21 +25,23 @@ _ENCODINGS = {
 _HEAD_BYTES = 1 << 16
 
 
-def strip_compression(path: Path) -> Path:
-    """Return the path without the extension of its compression."""
+def strip_compression_suffix(path: Path) -> Path:
+    """Return the path without its compression suffix: ``a.csv`` for ``a.csv.gz``."""
     return path.with_suffix("") if path.suffix.lower() in COMPRESSIONS else path
 
 
 def get_extension(path: Path) -> str:
     """Return the lower-case extension of a file's format, without compression: ``.csv`` for ``a.CSV.gz``."""
-    return strip_compression(path).suffix.lower()
+    return strip_compression_suffix(path).suffix.lower()
 
 
-def read_whole_lines(path: Path, longest: int) -> Iterator[tuple[int, str]]:
-    """Yield numbered lines, and raise a DataError for one of more than ``longest`` characters."""
-    for number, line in read_lines(path, longest + 1):
-        if len(line) > longest:
-            raise too_long_error(path, f"line {number}", longest)
+def read_lines_with_length_limit(path: Path, max_characters: int) -> Iterator[tuple[int, str]]:
+    """Yield the number and text of each line of a file; raise a DataError for one longer than
+    ``max_characters``.
+    """
+    for number, line in read_lines(path, max_characters + 1):
+        if len(line) > max_characters:
+            raise make_too_long_error(path, f"line {number}", max_characters)
         yield number, line
 
 
@@ -61,7 +63,7 @@ def read_lines(path: Path, limit: int, *, universal: bool = False) -> Iterator[t
             while line := file.readline(limit):
                 if "\0" in line:
                     raise UnicodeError("it holds zero bytes")
-                if not is_unicode(line):
+                if not is_utf8_encodable(line):
                     raise UnicodeError("it holds bytes of another encoding")
                 yield number, line
                 number += line.endswith("\n")
@@ -73,9 +75,9 @@ def read_lines(path: Path, limit: int, *, universal: bool = False) -> Iterator[t
             "`-f UTF-16LE`",
         ) from error
     except MemoryError as error:
-        raise out_of_memory_error(path, number) from error
+        raise make_out_of_memory_error(path, number) from error
     except Exception as error:  # the errors of the decompressors have no common base
-        raise unreadable_error(path, error) from error
+        raise make_unreadable_file_error(path, error) from error
 
 
 def _open_text(path: Path, universal: bool) -> TextIO:
@@ -95,8 +97,11 @@ def _ends_lines_with_cr(text: str) -> bool:
     return lone > text.count("\n")
 
 
-def is_unicode(text: str) -> bool:
-    """Return whether the text is free of surrogates, without the cost of a regular expression."""
+def is_utf8_encodable(text: str) -> bool:
+    """Return whether the text can be encoded as UTF-8, that is, has no surrogates.
+
+    This is faster than a regular expression.
+    """
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -104,17 +109,17 @@ def is_unicode(text: str) -> bool:
     return True
 
 
-def too_long_error(path: Path, part: str, longest: int) -> DataError:
-    """Return the error for a line or JSON value that exceeds its limit."""
+def make_too_long_error(path: Path, part: str, max_characters: int) -> DataError:
+    """Return the error for a line or JSON value of more than ``max_characters`` characters."""
     return DataError(
-        f"{part} of {str(path)!r} is longer than the limit of {longest:,} characters",
+        f"{part} of {str(path)!r} is longer than the limit of {max_characters:,} characters",
         "expected one row on each line",
         "check the file's format and line ends, or split the row; plain text in a .txt file has no limit",
     )
 
 
-def out_of_memory_error(path: Path, number: int) -> DataError:
-    """Return the error for a line or JSON value that is within its limit, but too large for this process."""
+def make_out_of_memory_error(path: Path, number: int) -> DataError:
+    """Return the error for a line or JSON value that does not fit into memory."""
     return DataError(
         f"the row at line {number} of {str(path)!r} does not fit into memory",
         "expected rows that can be read one at a time",
@@ -122,7 +127,7 @@ def out_of_memory_error(path: Path, number: int) -> DataError:
     )
 
 
-def unreadable_error(path: Path, cause: Exception) -> DataError:
+def make_unreadable_file_error(path: Path, cause: Exception) -> DataError:
     """Return the error for a file that cannot be opened or is corrupt."""
     return DataError(
         f"{str(path)!r} cannot be read ({cause})", "expected a complete, readable file", "restore it"

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding
-from hf_decentral.text.columns import Columns
+from hf_decentral.text.columns import ColumnSelection
 
 Warn = Callable[[str], None]
 
@@ -30,11 +30,11 @@ _QUOTED = r'"[^"]*(?:""[^"]*)*"'
 
 
 class _QuotingError(DataError):
-    """Quotes that violate RFC 4180."""
+    """Raised when the quotes in a CSV or TSV file are malformed (violate RFC 4180)."""
 
 
 @dataclass(frozen=True)
-class _Table:
+class _DelimitedFile:
     """The layout of a delimited file: its separator, column names and header."""
 
     path: Path
@@ -46,12 +46,12 @@ class _Table:
     def read_lines(self) -> Iterator[tuple[int, str]]:
         return itertools.islice(_read_clean_lines(self.path), self.header_line, None)
 
-    def split_rows(self) -> Iterator[tuple[int, list[str], list[str]]]:
+    def read_rows_without_quoting(self) -> Iterator[tuple[int, list[str], list[str]]]:
         """Yield the line number, cells and raw lines of each row, treating quotes as ordinary text."""
         for number, line in self.read_lines():
             yield number, line.split(self.separator), [line]
 
-    def parse_rows(self) -> Iterator[tuple[int, list[str], list[str]]]:
+    def read_rows_with_quoting(self) -> Iterator[tuple[int, list[str], list[str]]]:
         """Yield the line number, cells and raw lines of each row, treating quotes as CSV quoting."""
         consumed: list[str] = []
 
@@ -73,15 +73,17 @@ class _Table:
                 'write """Save"" it" for "Save" it, or use tab-separated values, which need no quoting',
             ) from error
 
-    def merges_rows(self, lines: list[str]) -> bool:
-        """Return whether a multi-line row starts and ends with lines that could be rows of their own."""
+    def looks_like_merged_rows(self, lines: list[str]) -> bool:
+        """Return whether a stray quote may have merged several rows into one: the row spans several lines,
+        and the first and last each have a full row's separators.
+        """
         if len(lines) == 1:
             return False
         return lines[0].count(self.separator) == lines[-1].count(self.separator) == len(self.names) - 1 > 0
 
 
-def read_rows(path: Path, columns: Columns, warn: Warn) -> Iterator[list[str]]:
-    """Yield the wanted cells of each row that is not empty, as text.
+def read_rows(path: Path, columns: ColumnSelection, warn: Warn) -> Iterator[list[str]]:
+    """Yield the text of the given columns for each non-empty row of a CSV or TSV file.
 
     Raises:
         DataError: no header with these columns, unbalanced quotes, or a row with too many cells.
@@ -91,7 +93,7 @@ def read_rows(path: Path, columns: Columns, warn: Warn) -> Iterator[list[str]]:
     if not head:
         return
     table = _detect_header(path, head, columns, warn) or _detect_headerless_layout(path, head, columns)
-    indices = [table.names.index(columns.find(name, table.names)) for name in columns.names]
+    indices = [table.names.index(columns.find_matching_key(name, table.names)) for name in columns.names]
     needed = max(indices) + 1
     warned: set[str] = set()
 
@@ -100,24 +102,26 @@ def read_rows(path: Path, columns: Columns, warn: Warn) -> Iterator[list[str]]:
             warned.add(text)
             warn(f"{path}: {text} (first at line {number})")
 
-    quoted = table.separator in ",;" or '"' in table.header or _is_quoted(table, warn)
-    for number, cells, lines in table.parse_rows() if quoted else table.split_rows():
+    quoted = table.separator in ",;" or '"' in table.header or _uses_csv_quoting(table, warn)
+    for number, cells, lines in (
+        table.read_rows_with_quoting() if quoted else table.read_rows_without_quoting()
+    ):
         if not "".join(cells).strip() or lines == [table.header]:  # concatenated files repeat the header
             continue
         if len(cells) > len(table.names):
-            _check_extra_cells(table, number, cells)
+            _check_no_extra_cells(table, number, cells)
         if len(cells) < needed:
             warn_once(number, f"rows have too few {table.separator!r}; their missing cells are read as blank")
             cells += [""] * needed
-        if table.merges_rows(lines):
+        if table.looks_like_merged_rows(lines):
             warn_once(number, "a quoted cell spans lines that look like rows; check for an unclosed quote")
-        if not quoted and '""' in lines[0] and any(map(_is_escaped, cells)):
+        if not quoted and '""' in lines[0] and any(map(_has_escaped_quotes, cells)):
             warn_once(number, "only some rows are quoted as in CSV, so all quotes are kept as text")
         yield [cells[index] for index in indices]
 
 
 def _read_clean_lines(path: Path) -> Iterator[tuple[int, str]]:
-    for number, line in decoding.read_whole_lines(path, CELL_CHARACTERS):
+    for number, line in decoding.read_lines_with_length_limit(path, CELL_CHARACTERS):
         yield number, line.lstrip("\ufeff").rstrip("\r\n").replace("\r", " ")
 
 
@@ -125,14 +129,18 @@ def _split_cells(line: str, separator: str) -> list[str]:
     return [cell.strip() for cell in next(csv.reader([line], delimiter=separator, skipinitialspace=True))]
 
 
-def _detect_header(path: Path, head: list[tuple[int, str]], columns: Columns, warn: Warn) -> _Table | None:
-    """Return the file's layout if one of its first lines names all wanted columns, else None."""
+def _detect_header(
+    path: Path, first_lines: list[tuple[int, str]], columns: ColumnSelection, warn: Warn
+) -> _DelimitedFile | None:
+    """Search a CSV or TSV file's first lines for a header with all wanted columns; return its separator and
+    column names, or None.
+    """
     # A header of one column fits every separator, so the extension's own is tried first.
     separators = ("," if decoding.get_extension(path) == ".csv" else "") + SEPARATORS
-    candidates = head[:1] if _are_numbered(columns) else head
+    candidates = first_lines[:1] if _are_selected_by_number(columns) else first_lines
     for (number, line), separator in itertools.product(candidates, separators):
         names = _split_cells(line, separator)
-        counts = [names.count(columns.find(name, names)) for name in columns.names]
+        counts = [names.count(columns.find_matching_key(name, names)) for name in columns.names]
         if not all(counts):
             continue
         if max(counts) > 1:
@@ -141,23 +149,27 @@ def _detect_header(path: Path, head: list[tuple[int, str]], columns: Columns, wa
                 "expected each name once",
                 "rename the column that should not be read",
             )
-        if any(above < number and not text.startswith("sep=") for above, text in head):
+        if any(above < number and not text.startswith("sep=") for above, text in first_lines):
             warn(f"{path}: the header is at line {number}; the lines above it are skipped")
-        return _Table(path, separator, names, line, number)
+        return _DelimitedFile(path, separator, names, line, number)
     return None
 
 
-def _are_numbered(columns: Columns) -> bool:
+def _are_selected_by_number(columns: ColumnSelection) -> bool:
     return all(name.isdecimal() for name in columns.names)
 
 
-def _detect_headerless_layout(path: Path, head: list[tuple[int, str]], columns: Columns) -> _Table:
-    """Return the layout of a table whose columns were given by number."""
-    first = head[0][1]
+def _detect_headerless_layout(
+    path: Path, first_lines: list[tuple[int, str]], columns: ColumnSelection
+) -> _DelimitedFile:
+    """Detect the separator and column count of a file without a header, whose columns the user selects by
+    number.
+    """
+    first = first_lines[0][1]
     if "\t" in first:
         separator, width = "\t", first.count("\t") + 1
     else:
-        widths = {mark: [len(_split_cells(line, mark)) for _, line in head] for mark in SEPARATORS}
+        widths = {mark: [len(_split_cells(line, mark)) for _, line in first_lines] for mark in SEPARATORS}
         separator = max(widths, key=lambda mark: (widths[mark][0] > 1, widths[mark].count(widths[mark][0])))
         width = widths[separator][0]
     names = [str(number + 1) for number in range(width)]
@@ -168,21 +180,23 @@ def _detect_headerless_layout(path: Path, head: list[tuple[int, str]], columns: 
             "expected column names separated by tabs, commas, semicolons or |",
             f"{columns.advice}; in a table without a header, give the columns by number, from 1",
         )
-    return _Table(path, separator, names)
+    return _DelimitedFile(path, separator, names)
 
 
-def _is_escaped(cell: str) -> bool:
+def _has_escaped_quotes(cell: str) -> bool:
     return '""' in cell[1:-1] and re.fullmatch(_QUOTED, cell) is not None
 
 
-def _is_quoted(table: _Table, warn: Warn) -> bool:
-    """Return whether a CSV writer made the file: all quotes are well-formed, and some were necessary."""
+def _uses_csv_quoting(table: _DelimitedFile, warn: Warn) -> bool:
+    """Return whether quotes in a delimited file are CSV quoting rather than text: all are well-formed, and
+    some were necessary.
+    """
     separator = re.escape(table.separator)
     cell = f'(?: ?{_QUOTED}|[^"{separator}]*)'
     well_formed = re.compile(f"{cell}(?:{separator}{cell})*")
     first, necessary, like_excel = 0, False, True
     try:
-        for number, cells, lines in table.parse_rows():
+        for number, cells, lines in table.read_rows_with_quoting():
             text = "\n".join(lines)
             if '"' not in text:
                 like_excel = like_excel and "," not in text
@@ -190,7 +204,7 @@ def _is_quoted(table: _Table, warn: Warn) -> bool:
             if not well_formed.fullmatch(text):
                 return False
             first = first or number
-            if table.merges_rows(lines) or len(cells) < len(table.names):
+            if table.looks_like_merged_rows(lines) or len(cells) < len(table.names):
                 like_excel = False
             elif any(mark in "".join(cells) for mark in ('"', "\n", table.separator)):
                 necessary = True
@@ -206,7 +220,7 @@ def _is_quoted(table: _Table, warn: Warn) -> bool:
     return necessary or (first > 0 and like_excel)
 
 
-def _check_extra_cells(table: _Table, number: int, cells: list[str]) -> None:
+def _check_no_extra_cells(table: _DelimitedFile, number: int, cells: list[str]) -> None:
     """Refuse a row that is wider than the header, unless it only has trailing separators."""
     last = max(index for index, name in enumerate(table.names) if name)
     if "".join(cells[last + 1 :]).strip():

@@ -36,40 +36,47 @@ def list_files(folder: Path) -> list[Path]:
     ]
 
 
-def is_notice(file: Path) -> bool:
+def is_readme_or_license(file: Path) -> bool:
     """Return whether a file is a README or a licence."""
     return file.stem.lower() in _NOTICES
 
 
-def select_files(files: Sequence[Path], *preferred: Sequence[str]) -> list[Path]:
-    """Return the files with the first group of extensions that matches more than READMEs and licences."""
+def select_files_by_extension(files: Sequence[Path], *preferred: Sequence[str]) -> list[Path]:
+    """Return the files that match the first usable group of extensions in ``preferred``.
+
+    A group that matches only READMEs and licences is skipped.
+    """
     for extensions in preferred:
         selected = [file for file in files if decoding.get_extension(file) in extensions]
-        if not all(map(is_notice, selected)):
+        if not all(map(is_readme_or_license, selected)):
             return selected
     return []
 
 
-def warn_skipped(folder: Path, files: Sequence[Path], read: Collection[Path]) -> None:
+def warn_about_skipped_files(folder: Path, files: Sequence[Path], used_files: Collection[Path]) -> None:
     """Warn about the files that are not read, other than READMEs and licences."""
-    skipped = [file for file in sorted(set(files).difference(read)) if not is_notice(file)]
-    extensions = ", ".join(sorted({decoding.get_extension(file) for file in read}))
+    skipped = [file for file in sorted(set(files).difference(used_files)) if not is_readme_or_license(file)]
+    extensions = ", ".join(sorted({decoding.get_extension(file) for file in used_files}))
     warn_about_files(
-        folder, skipped, f"not read; the data is taken from {len(read)} of the {extensions} files"
+        folder, skipped, f"not read; the data is taken from {len(used_files)} of the {extensions} files"
     )
 
 
-def has_split(folder: Path, file: Path) -> bool:
-    """Return whether a file's path mentions a split."""
+def path_names_a_split(folder: Path, file: Path) -> bool:
+    """Return whether a file's path names a dataset split, such as ``train`` or ``test``."""
     return bool(_infer_split(folder, file)[0])
 
 
 def _infer_split(folder: Path, file: Path) -> tuple[str, str]:
-    """Return the split that a path mentions, or "", and an ambiguous name's pattern, like ``wiki_*``."""
+    """Infer a file's dataset split from its path ("" if none).
+
+    Also return, if the name is ambiguous, the name with ``*`` for the split word: ``wiki_*`` for
+    ``wiki_test.txt``.
+    """
     if words := _EXPLICIT.findall(file.name.lower()):
         return SPLIT_WORDS[words[-1]], ""
     *parents, _ = file.relative_to(folder).parts
-    for part in map(str.lower, (*parents, decoding.strip_compression(file).stem)):
+    for part in map(str.lower, (*parents, decoding.strip_compression_suffix(file).stem)):
         splits = {SPLIT_WORDS[word] for word in _WORD.findall(part)}
         if len(splits) == 1:
             return splits.pop(), re.sub(r"\d+", "", _WORD.sub("*", part))
@@ -102,12 +109,12 @@ def assign_text_splits(
     return train, valid or test
 
 
-def assign_pair_splits(folder: Path, files: list[Path]) -> dict[str, list[Path]]:
-    """Return the files of each split of a folder of pairs."""
+def assign_translation_splits(folder: Path, files: list[Path]) -> dict[str, list[Path]]:
+    """Assign a folder's translation files to the train, validation and test splits by their names."""
     splits: dict[str, list[Path]] = {"train": [], "validation": [], "test": [], "": []}
     originals: dict[Path, Path] = {}
     for file in files:
-        original = originals.setdefault(decoding.strip_compression(file).with_suffix(""), file)
+        original = originals.setdefault(decoding.strip_compression_suffix(file).with_suffix(""), file)
         if original == file:
             splits[_infer_split(folder, file)[0]].append(file)
         else:
@@ -123,19 +130,21 @@ def assign_pair_splits(folder: Path, files: list[Path]) -> dict[str, list[Path]]
 
 def _log_splits(folder: Path, splits: Mapping[str, Sequence[Path]]) -> None:
     """Log which files serve as which split."""
-    parts = (f"{split}: {_format_names(folder, files)}" for split, files in splits.items() if files)
+    parts = (f"{split}: {_format_file_names(folder, files)}" for split, files in splits.items() if files)
     logger.info("%s: %s", folder, "; ".join(parts))
 
 
 def warn_about_files(folder: Path, files: Sequence[Path], text: str) -> None:
-    """Log a warning about some files of a folder, if there are any."""
+    """Log a warning that names ``files`` and gives ``text`` as the problem; do nothing if there are no
+    files.
+    """
     if files:
-        logger.warning("%s: %s: %s", folder, _format_names(folder, files), text)
+        logger.warning("%s: %s: %s", folder, _format_file_names(folder, files), text)
 
 
-def _format_names(folder: Path, files: Sequence[Path], most: int = 3) -> str:
-    names = ", ".join(str(file.relative_to(folder)) for file in files[:most])
-    return names if len(files) <= most else f"{names} and {len(files) - most} more"
+def _format_file_names(folder: Path, files: Sequence[Path], max_names: int = 3) -> str:
+    names = ", ".join(str(file.relative_to(folder)) for file in files[:max_names])
+    return names if len(files) <= max_names else f"{names} and {len(files) - max_names} more"
 
 
 def stat_files(folder: Path, files: Sequence[Path]) -> list[tuple[str, int, int]]:
@@ -145,4 +154,4 @@ def stat_files(folder: Path, files: Sequence[Path]) -> list[tuple[str, int, int]
             (str(file.relative_to(folder)), file.stat().st_size, file.stat().st_mtime_ns) for file in files
         ]
     except OSError as error:
-        raise decoding.unreadable_error(folder, error) from error
+        raise decoding.make_unreadable_file_error(folder, error) from error

@@ -28,14 +28,16 @@ ALIASES = {
 }
 
 
-def resolve_id(name: str) -> str:
-    """Return a well-known dataset's id with its owner; a local folder of that name takes precedence."""
+def resolve_dataset_id(name: str) -> str:
+    """Expand a well-known dataset's short name to its Hub id (``wmt14`` to ``wmt/wmt14``); a local path of
+    that name takes precedence.
+    """
     path = Path(name).expanduser()
     return str(path) if path.exists() else ALIASES.get(name.lower(), name)
 
 
-def is_path(name: str) -> bool:
-    """Return whether a name was meant as a path rather than as an id."""
+def looks_like_path(name: str) -> bool:
+    """Return whether a dataset name looks like a local path rather than a Hub id."""
     return (
         name.startswith(("/", ".", "~"))
         or name.endswith(os.sep)
@@ -53,8 +55,8 @@ def load_splits(name: str, config: str | None = None, *, streaming: bool = False
     """Return the splits of a dataset on the Hub, or of a folder that `datasets` reads or has saved."""
     import datasets  # slow to import
 
-    name = resolve_id(name)
-    with _translate_errors(name, config):
+    name = resolve_dataset_id(name)
+    with _reraise_as_data_error(name, config):
         if is_saved_dataset(Path(name)):
             splits: Any = datasets.load_from_disk(name)
             return splits if isinstance(splits, dict) else {"train": splits}
@@ -68,20 +70,20 @@ def load_splits(name: str, config: str | None = None, *, streaming: bool = False
     return dict(splits)
 
 
-def read_card_files(folder: Path, config: str | None) -> dict[str, list[Path]]:
+def read_split_files_from_dataset_card(folder: Path, config: str | None) -> dict[str, list[Path]]:
     """Return the files of each split according to a folder's dataset card; empty if it declares none."""
     import datasets
 
     card = folder / "README.md"
     if not card.is_file() or not re.search(rb"^configs:", card.read_bytes(), re.MULTILINE):
         return {}
-    with _translate_errors(str(folder), config):
+    with _reraise_as_data_error(str(folder), config):
         files = datasets.load_dataset_builder(str(folder), config).config.data_files
         return {str(split): [Path(path) for path in paths] for split, paths in files.items()}
 
 
 @contextmanager
-def _translate_errors(name: str, config: str | None) -> Iterator[None]:
+def _reraise_as_data_error(name: str, config: str | None) -> Iterator[None]:
     """Re-raise any error from loading a dataset as a DataError with advice."""
     try:
         yield

@@ -118,7 +118,7 @@ def bleu(
         SettingsError: sacrebleu is not installed, or this tokenizer does not exist or cannot be used here.
     """
     hypotheses, lists = validate_inputs(predictions, references)
-    name = tokenize if tokenize is not None else choose_tokenizer(target_lang)
+    name = tokenize if tokenize is not None else choose_bleu_tokenizer(target_lang)
     metric = _build_bleu_metric(name, lowercase)
     # sacrebleu wants the n-th references of all sentences together, and None where a sentence has fewer.
     scored = metric.corpus_score(hypotheses, list(zip_longest(*lists)))
@@ -136,7 +136,7 @@ def bleu(
 
 
 @lru_cache
-def choose_tokenizer(target_lang: str | None) -> str:
+def choose_bleu_tokenizer(target_lang: str | None) -> str:
     """Return the name of sacrebleu's tokenizer for a target language. Cached, so that it warns only once."""
     code = (target_lang or "").strip(" <>_").replace("_", "-").split("-")[0].lower()
     language = _LANGUAGES.get(code)
@@ -243,8 +243,8 @@ def find_wordnet(wordnet: str | Path | None = None) -> Path | None:
     Raises:
         SettingsError: nltk is not installed.
     """
-    places = (place / below for place in _list_search_paths(wordnet) for below in _WORDNET_SUBPATHS)
-    return next((place.resolve() for place in places if _holds_wordnet(place)), None)
+    places = (place / below for place in _list_wordnet_search_paths(wordnet) for below in _WORDNET_SUBPATHS)
+    return next((place.resolve() for place in places if _contains_wordnet(place)), None)
 
 
 def get_wordnet_warning(wordnet: str | Path | None = None) -> str | None:
@@ -262,7 +262,7 @@ def get_wordnet_warning(wordnet: str | Path | None = None) -> str | None:
     return None
 
 
-def _list_search_paths(wordnet: str | Path | None) -> list[Path]:
+def _list_wordnet_search_paths(wordnet: str | Path | None) -> list[Path]:
     # nltk has read the variable once, when it was imported; a script may have set it since.
     folders = [
         *os.environ.get("NLTK_DATA", "").split(os.pathsep),
@@ -272,11 +272,11 @@ def _list_search_paths(wordnet: str | Path | None) -> list[Path]:
     return [Path(place).expanduser() for place in dict.fromkeys(given) if place]
 
 
-def _holds_wordnet(place: Path) -> bool:
+def _contains_wordnet(location: Path) -> bool:
     try:
-        if place.is_dir():
-            return all((place / name).is_file() for name in _WORDNET_FILES)
-        with zipfile.ZipFile(place) as archive:
+        if location.is_dir():
+            return all((location / name).is_file() for name in _WORDNET_FILES)
+        with zipfile.ZipFile(location) as archive:
             return {f"wordnet/{name}" for name in _WORDNET_FILES} <= set(archive.namelist())
     except (OSError, zipfile.BadZipFile):
         return False
@@ -286,7 +286,7 @@ def _load_wordnet(wordnet: str | Path | None) -> Any:
     place = find_wordnet(wordnet)
     if place is not None:
         return _read_wordnet(place)
-    places = _list_search_paths(wordnet)
+    places = _list_wordnet_search_paths(wordnet)
     candidates = [place / below for place in places for below in _WORDNET_SUBPATHS]
     # os.path.exists is False, too, below a folder that may not be searched
     damaged = [place for place in candidates if place.stem == "wordnet" and os.path.exists(place)]
@@ -300,7 +300,7 @@ def _load_wordnet(wordnet: str | Path | None) -> Any:
 
 
 @lru_cache(maxsize=1)  # loading takes a second and some 100 MB
-def _read_wordnet(place: Path) -> Any:
+def _read_wordnet(location: Path) -> Any:
     data = _import_optional("nltk.data")
     from nltk.corpus.reader.wordnet import WordNetCorpusReader
 
@@ -309,11 +309,11 @@ def _read_wordnet(place: Path) -> Any:
             """Skip the version mapping: only other languages need it, and it loads a second WordNet."""
 
     # nltk reads below its search path only: add what was named here, and nothing else.
-    if not any(place.is_relative_to(Path(str(folder)).expanduser().resolve()) for folder in data.path):
-        data.path.append(str(place))
+    if not any(location.is_relative_to(Path(str(folder)).expanduser().resolve()) for folder in data.path):
+        data.path.append(str(location))
     try:
-        name = str(place)
-        packed = place.is_file()
+        name = str(location)
+        packed = location.is_file()
         root = data.ZipFilePathPointer(name, "wordnet/") if packed else data.FileSystemPathPointer(name)
         with warnings.catch_warnings():
             # nltk warns about missing multilingual data, which METEOR does not need.
@@ -322,7 +322,7 @@ def _read_wordnet(place: Path) -> Any:
     except Exception as error:  # nltk raises many types here, even AssertionError
         cause = next(iter(str(error).strip().splitlines()), type(error).__name__)
         raise SettingsError(
-            f"WordNet in {str(place)!r} cannot be read ({cause})",
+            f"WordNet in {str(location)!r} cannot be read ({cause})",
             "expected the files of the nltk package 'wordnet', which only their owner may write",
             "fetch it again with `python -m nltk.downloader wordnet`, or run chmod go-w on it",
         ) from error
@@ -345,7 +345,10 @@ def _import_optional(module: str) -> Any:
 def validate_inputs(
     predictions: Any, references: Any, *, least: int = 1
 ) -> tuple[list[str], list[list[str]]]:
-    """Return the predictions and a list of references for each. Require at least ``least`` sentences."""
+    """Check a metric's inputs, and return the predictions and a list of references for each.
+
+    Raise if there are fewer than ``least`` sentences.
+    """
     hypotheses = _to_strings(predictions, "predictions")
     entries = [
         [entry] if isinstance(entry, str) else _to_strings(entry, f"references[{k}]")
@@ -365,7 +368,7 @@ def validate_inputs(
 def _to_list(given: Any, name: str) -> list[Any]:
     # Columns of `datasets` and arrays are not a `Sequence`, so only unordered types are rejected.
     if not isinstance(given, Iterable) or isinstance(given, str | bytes | Mapping | Set):
-        raise _not_text_error(given, name)
+        raise _make_not_text_error(given, name)
     return list(given)
 
 
@@ -373,11 +376,11 @@ def _to_strings(given: Any, name: str) -> list[str]:
     texts = _to_list(given, name)
     for k, text in enumerate(texts):
         if not isinstance(text, str):
-            raise _not_text_error(text, f"{name}[{k}]")
+            raise _make_not_text_error(text, f"{name}[{k}]")
     return texts
 
 
-def _not_text_error(given: object, name: str) -> DataError:
+def _make_not_text_error(given: object, name: str) -> DataError:
     return DataError(
         f"{str(given)[:40]!r}, a {type(given).__name__}, was given as {name}",
         "expected lists with one entry for each sentence: a string, or for references also a list of strings",

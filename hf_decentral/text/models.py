@@ -19,7 +19,7 @@ from hf_decentral.errors import CheckpointError, SettingsError, out_of_range, un
 logger = logging.getLogger(__name__)
 
 
-class Size(NamedTuple):
+class TransformerDimensions(NamedTuple):
     """The dimensions and dropout of one transformer size."""
 
     layers: int  # in the encoder, and again in the decoder
@@ -32,10 +32,10 @@ class Size(NamedTuple):
 # base and big: table 3 of the paper, with its dropout for English-German. For English-French the paper trains
 # big with 0.1. small and tiny are ours, for laptops and tests.
 SIZES = {
-    "tiny": Size(2, 128, 4, 512, 0.1),
-    "small": Size(3, 256, 4, 1024, 0.1),
-    "base": Size(6, 512, 8, 2048, 0.1),
-    "big": Size(6, 1024, 16, 4096, 0.3),
+    "tiny": TransformerDimensions(2, 128, 4, 512, 0.1),
+    "small": TransformerDimensions(3, 256, 4, 1024, 0.1),
+    "base": TransformerDimensions(6, 512, 8, 2048, 0.1),
+    "big": TransformerDimensions(6, 1024, 16, 4096, 0.3),
 }
 
 
@@ -151,7 +151,9 @@ def _get_special_token_ids(tokenizer: Any) -> dict[str, int]:
     }
 
 
-def _build_config(row: Size, dropout: float, inner_dropout: float, max_positions: int, tokenizer: Any) -> Any:
+def _build_config(
+    row: TransformerDimensions, dropout: float, inner_dropout: float, max_positions: int, tokenizer: Any
+) -> Any:
     import transformers
 
     new: Any = transformers.MarianConfig

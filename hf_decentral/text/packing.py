@@ -26,7 +26,7 @@ from filelock import FileLock, Timeout
 from tqdm import tqdm
 
 from hf_decentral.errors import DataError
-from hf_decentral.text.corpus import Corpus, empty_dataset_error
+from hf_decentral.text.corpus import Corpus, make_empty_dataset_error
 
 logger = logging.getLogger(__name__)
 
@@ -54,18 +54,18 @@ def make_cache_key(**parts: object) -> str:
     return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:20]
 
 
-def build_once(folder: Path, build: Callable[[Path], Any], complete: Callable[[Path], bool]) -> Path:
+def build_cache_once(folder: Path, build: Callable[[Path], Any], is_complete: Callable[[Path], bool]) -> Path:
     """Build a cache folder unless it is complete, and return it. One process builds while the others wait.
 
     This uses a file lock rather than a collective, because building may outlast the process group's timeout,
     and so that every process raises a build error itself. A process that dies releases its lock.
     """
-    if complete(folder):
+    if is_complete(folder):
         return folder
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with _acquire_lock(folder):
-            if complete(folder):
+            if is_complete(folder):
                 return folder
             temporary = folder.with_name(f"{folder.name}.partial-{os.getpid()}")
             shutil.rmtree(temporary, ignore_errors=True)
@@ -108,7 +108,7 @@ def make_progress_bar(description: str, unit: str, total: int | None = None) -> 
 
 
 @dataclass(frozen=True)
-class Packed:
+class PackedTokens:
     """The training and validation tokens of a dataset, as flat memory-mapped arrays."""
 
     train: Tokens  # ``[T]``, an end-of-text after each document
@@ -127,7 +127,7 @@ def _count_cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def _group_into_tasks(texts: Iterable[str]) -> Iterator[list[str]]:
+def _batch_texts_by_characters(texts: Iterable[str]) -> Iterator[list[str]]:
     task: list[str] = []
     characters = 0
     for text in texts:
@@ -141,23 +141,24 @@ def _group_into_tasks(texts: Iterable[str]) -> Iterator[list[str]]:
 
 
 def _tokenize_in_parallel(
-    texts: Iterable[str], tokenizer: Any, kind: np.dtype[Any]
+    texts: Iterable[str], tokenizer: Any, dtype: np.dtype[Any]
 ) -> Iterator[tuple[int, Tokens]]:
-    """Yield the tokens of `tokenize` in order, as arrays, each with its number of documents.
+    """Tokenize documents in a thread pool; yield, in order, each batch's number of documents and its flat
+    token array.
 
     Rust tokenizers release the GIL, so threads use all cores. Unlike the tokenizer's own pool, they do not
     depend on TOKENIZERS_PARALLELISM, and overlap with reading; unlike forking, they are safe beside NCCL.
     """
 
     def encode(task: list[str]) -> tuple[int, Tokens]:
-        return len(task), np.fromiter(itertools.chain.from_iterable(tokenize(task, tokenizer)), dtype=kind)
+        return len(task), np.fromiter(itertools.chain.from_iterable(tokenize(task, tokenizer)), dtype=dtype)
 
     # The first call resets the tokenizer's truncation and padding, which is not thread-safe.
     encode(["."])
     threads = _count_cores() if getattr(tokenizer, "is_fast", False) else 1
     pending: deque[Future[tuple[int, Tokens]]] = deque()  # Executor.map would read all text at once
     with ThreadPoolExecutor(threads) as pool:
-        for task in _group_into_tasks(texts):
+        for task in _batch_texts_by_characters(texts):
             pending.append(pool.submit(encode, task))
             if len(pending) > 2 * threads:
                 yield pending.popleft().result()
@@ -172,18 +173,25 @@ def fingerprint_tokenizer(tokenizer: Any) -> str:
     return f"{tokenizer.eos_token_id} {backend.to_str()}"
 
 
-def pack(corpus: Corpus, tokenizer: Any, fraction: float, cache_dir: str | None = None) -> Packed:
-    """Tokenize a corpus, unless it is cached, and memory-map the tokens. ``fraction`` is held out."""
+def tokenize_and_cache_corpus(
+    corpus: Corpus, tokenizer: Any, fraction: float, cache_dir: str | None = None
+) -> PackedTokens:
+    """Tokenize a corpus, unless it is cached, and return memory-mapped training and validation tokens.
+
+    ``fraction`` is the share held out for validation.
+    """
     name = make_cache_key(
         form=2, text=corpus.fingerprint, tokenizer=fingerprint_tokenizer(tokenizer), fraction=fraction
     )
-    folder = build_once(
+    folder = build_cache_once(
         get_cache_root(cache_dir) / "tokens" / name,
         lambda temporary: _write_token_files(corpus, tokenizer, fraction, temporary),
-        _is_complete,
+        _is_token_cache_complete,
     )
     kind = json.loads((folder / "about.json").read_text())["type"]
-    return Packed(*(np.memmap(folder / f"{part}.bin", dtype=kind, mode="r") for part in ("train", "valid")))
+    return PackedTokens(
+        *(np.memmap(folder / f"{part}.bin", dtype=kind, mode="r") for part in ("train", "valid"))
+    )
 
 
 def _write_token_files(corpus: Corpus, tokenizer: Any, fraction: float, folder: Path) -> None:
@@ -200,7 +208,7 @@ def _write_token_files(corpus: Corpus, tokenizer: Any, fraction: float, folder: 
                     bar.update(done)
     total = sum(counts.values())
     if total == 0:
-        raise empty_dataset_error(corpus.name)
+        raise make_empty_dataset_error(corpus.name)
     if 0 in counts.values():  # too few documents for both splits: split the tokens instead
         row = np.concatenate([np.fromfile(folder / f"{part}.bin", dtype=kind) for part in counts])
         valid = max(1, round(total * fraction))
@@ -211,8 +219,10 @@ def _write_token_files(corpus: Corpus, tokenizer: Any, fraction: float, folder: 
     (folder / "about.json").write_text(json.dumps(about))
 
 
-def _is_complete(folder: Path) -> bool:
-    """Return whether both token files have the sizes recorded in ``about.json``, which is written last."""
+def _is_token_cache_complete(folder: Path) -> bool:
+    """Return whether a token cache is complete: its training and validation files have the sizes recorded in
+    ``about.json``, which is written last.
+    """
     try:
         about = json.loads((folder / "about.json").read_text())
         size = np.dtype(about["type"]).itemsize

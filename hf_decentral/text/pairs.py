@@ -17,7 +17,7 @@ from typing import Any
 
 from hf_decentral.errors import DataError, SettingsError, out_of_range
 from hf_decentral.text import corpus, decoding, folders, hub, packing, parallel, readers
-from hf_decentral.text.columns import Columns
+from hf_decentral.text.columns import ColumnSelection
 
 logger = logging.getLogger(__name__)
 
@@ -88,19 +88,21 @@ def load_pairs(
 
     if limit is not None and limit < 1:
         raise out_of_range("limit", limit, "a number of rows, 1 or more", "leave it out to read all")
-    sides = _choose_columns(source_lang, target_lang, source_column, target_column)
-    files = _validate_files(dataset_name, sides, train=train, validation=validation, test=test)
+    columns = _choose_source_target_columns(source_lang, target_lang, source_column, target_column)
+    files = _validate_files(dataset_name, columns, train=train, validation=validation, test=test)
     if dataset_name is not None:
-        splits = _load_dataset(dataset_name, dataset_config, sides, limit)
+        splits = _load_dataset(dataset_name, dataset_config, columns, limit)
     else:
-        splits = {split: _load_files([path], sides, limit) for split, path in files.items()}
+        splits = {split: _load_pairs_from_files([path], columns, limit) for split, path in files.items()}
         splits = splits or _load_bundled_pairs(source_lang, target_lang, limit)
     if "train" in splits:
         splits["train"] = _drop_blank_pairs(splits["train"], str(files.get("train", dataset_name)))
     return datasets.DatasetDict(splits)
 
 
-def _validate_files(dataset_name: str | None, sides: Columns, **files: str | Path | None) -> dict[str, Path]:
+def _validate_files(
+    dataset_name: str | None, columns: ColumnSelection, **files: str | Path | None
+) -> dict[str, Path]:
     paths = {split: Path(path).expanduser() for split, path in files.items() if path is not None}
     if paths and dataset_name is not None:
         raise SettingsError(
@@ -109,51 +111,56 @@ def _validate_files(dataset_name: str | None, sides: Columns, **files: str | Pat
             "leave one of them out",
         )
     for path in paths.values():
-        _check_file(path, sides)
+        _check_file_is_supported(path, columns)
     return paths
 
 
-def _check_file(path: Path, sides: Columns) -> None:
+def _check_file_is_supported(path: Path, columns: ColumnSelection) -> None:
     if not path.is_file():
         given, advice = f"there is no file {str(path)!r}", "check the path; give a folder as --dataset_name"
-    elif decoding.get_extension(path) in SUFFIXES or len(parallel.find_files(path, sides)) == 2:
+    elif (
+        decoding.get_extension(path) in SUFFIXES
+        or len(parallel.find_source_and_target_files(path, columns)) == 2
+    ):
         return
-    elif parallel.is_language_file(path, sides):
-        raise parallel.missing_language_error(path, sides)
+    elif parallel.is_language_file(path, columns):
+        raise parallel.make_missing_language_error(path, columns)
     else:
         given = f"{str(path)!r} has an unsupported extension"
-        names = " and ".join(f"{path.stem}.{name}" for name in sides.names)
+        names = " and ".join(f"{path.stem}.{name}" for name in columns.names)
         advice = f"export a spreadsheet as CSV; name one file for each language {names}"
     raise DataError(given, "expected .jsonl, .json, .csv, .tsv (also .gz, .bz2, .xz) or .parquet", advice)
 
 
-def _choose_columns(
+def _choose_source_target_columns(
     source_lang: str, target_lang: str, source_column: str | None, target_column: str | None
-) -> Columns:
-    """Return the columns to read: those named, else the languages."""
+) -> ColumnSelection:
+    """Return the source and target columns to read: those named explicitly, else the ones named after the two
+    languages.
+    """
     if source_column is None and target_column is None:
-        return Columns((source_lang, target_lang), languages=True, advice=_ADVICE)
+        return ColumnSelection((source_lang, target_lang), languages=True, advice=_ADVICE)
     if source_column is None or target_column is None:
         raise SettingsError(
             f"only one column was named, {source_column or target_column!r}",
             "expected none, or one for the source and one for the target",
             "give both --source_column and --target_column",
         )
-    return Columns((str(source_column), str(target_column)), advice=_ADVICE)
+    return ColumnSelection((str(source_column), str(target_column)), advice=_ADVICE)
 
 
-def _load_files(paths: Sequence[Path], sides: Columns, limit: int | None) -> Any:
-    """Return the pairs of the files as a dataset that is memory-mapped from the cache."""
+def _load_pairs_from_files(paths: Sequence[Path], columns: ColumnSelection, limit: int | None) -> Any:
+    """Return the sentence pairs in these files as a dataset that is memory-mapped from the cache."""
     import datasets
 
-    groups = [parallel.find_files(path, sides) for path in paths]
+    groups = [parallel.find_source_and_target_files(path, columns) for path in paths]
     files = [(path.resolve(), folders.stat_files(path, [path])) for group in groups for path in group]
     name = packing.make_cache_key(
-        form=CACHE_VERSION, files=files, columns=sides.names, languages=sides.languages, limit=limit
+        form=CACHE_VERSION, files=files, columns=columns.names, languages=columns.languages, limit=limit
     )
-    folder = packing.build_once(
+    folder = packing.build_cache_once(
         Path(datasets.config.HF_DATASETS_CACHE) / "hf_decentral_pairs" / name,
-        lambda temporary: _write_cache(groups, sides, limit, temporary),
+        lambda temporary: _write_pairs_cache(groups, columns, limit, temporary),
         lambda entry: (entry / "pairs.arrow").exists() and (entry / "warnings.json").exists(),
     )
     # Warnings are cached too: the rank that read the files may not be the one that logs.
@@ -162,13 +169,15 @@ def _load_files(paths: Sequence[Path], sides: Columns, limit: int | None) -> Any
     return datasets.Dataset.from_file(str(folder / "pairs.arrow"))
 
 
-def _read_rows(groups: Sequence[Sequence[Path]], sides: Columns, warnings: list[str]) -> Iterator[list[str]]:
-    """Yield the pairs of each group, which is one table or one file for each language."""
+def _read_sentence_pairs(
+    groups: Sequence[Sequence[Path]], columns: ColumnSelection, warnings: list[str]
+) -> Iterator[list[str]]:
+    """Yield the sentence pairs from each group of files: either one table, or a source and a target file."""
     for files in groups:
         rows = (
             parallel.read_pairs(*files)
             if len(files) == 2
-            else readers.read_rows(files[0], sides, warnings.append)
+            else readers.read_rows(files[0], columns, warnings.append)
         )
         if first := next(rows, None):
             yield first
@@ -177,12 +186,14 @@ def _read_rows(groups: Sequence[Sequence[Path]], sides: Columns, warnings: list[
             warnings.append(f"{files[0]}: no pairs, skipped")
 
 
-def _write_cache(groups: Sequence[Sequence[Path]], sides: Columns, limit: int | None, folder: Path) -> None:
+def _write_pairs_cache(
+    groups: Sequence[Sequence[Path]], columns: ColumnSelection, limit: int | None, folder: Path
+) -> None:
     import pyarrow  # type: ignore[import-untyped]
 
     warnings: list[str] = []
     paths = [path for files in groups for path in files]
-    rows, count = itertools.islice(_read_rows(groups, sides, warnings), limit), 0
+    rows, count = itertools.islice(_read_sentence_pairs(groups, columns, warnings), limit), 0
     schema = pyarrow.schema({"source": pyarrow.string(), "target": pyarrow.string()})
     with (
         (folder / "pairs.arrow").open("wb") as file,
@@ -194,7 +205,7 @@ def _write_cache(groups: Sequence[Sequence[Path]], sides: Columns, limit: int | 
             count += len(batch)
             bar.update(len(batch))
     if count == 0:
-        raise _no_pairs_error(", ".join(map(str, paths)))
+        raise _make_no_pairs_error(", ".join(map(str, paths)))
     (folder / "warnings.json").write_text(json.dumps(warnings))
 
 
@@ -202,15 +213,17 @@ def _clean_pairs(pairs: list[list[str]]) -> dict[str, list[str]]:
     return {"source": [clean(pair[0]) for pair in pairs], "target": [clean(pair[1]) for pair in pairs]}
 
 
-def _load_dataset(name: str, config: str | None, sides: Columns, limit: int | None) -> dict[str, Any]:
+def _load_dataset(
+    name: str, config: str | None, columns: ColumnSelection, limit: int | None
+) -> dict[str, Any]:
     path = Path(name).expanduser()
     if path.is_file():
-        _check_file(path, sides)
-        return {"train": _load_files([path], sides, limit)}
+        _check_file_is_supported(path, columns)
+        return {"train": _load_pairs_from_files([path], columns, limit)}
     if path.is_dir():
-        if files := _find_split_files(path, config, sides):
-            return {split: _load_files(paths, sides, limit) for split, paths in files.items()}
-    elif hub.is_path(name):
+        if files := _find_split_files(path, config, columns):
+            return {split: _load_pairs_from_files(paths, columns, limit) for split, paths in files.items()}
+    elif hub.looks_like_path(name):
         raise DataError(
             f"there is no file or folder {name!r}",
             "--dataset_name is a folder of pairs, or the id of a dataset on the Hub",
@@ -218,23 +231,27 @@ def _load_dataset(name: str, config: str | None, sides: Columns, limit: int | No
         )
     elif config is None:
         name, _, suffix = name.partition(":")
-        config = suffix or _infer_wmt_config(name, sides)
-    return _load_hub_pairs(name, config, sides, limit)
+        config = suffix or _infer_wmt_config_name(name, columns)
+    return _load_hub_pairs(name, config, columns, limit)
 
 
-def _infer_wmt_config(name: str, sides: Columns) -> str | None:
-    """Return the configuration of a WMT dataset, which is ``de-en`` for either direction."""
-    others = {re.split("[_-]", language)[0] for language in sides.names} - {"en"}
-    if hub.resolve_id(name).startswith("wmt/") and sides.languages and len(others) == 1:
+def _infer_wmt_config_name(name: str, columns: ColumnSelection) -> str | None:
+    """Return a WMT dataset's config name for the two languages, such as ``de-en`` for either direction; None
+    for other datasets.
+    """
+    others = {re.split("[_-]", language)[0] for language in columns.names} - {"en"}
+    if hub.resolve_dataset_id(name).startswith("wmt/") and columns.languages and len(others) == 1:
         return f"{others.pop()}-en"
     return None
 
 
-def _find_split_files(folder: Path, config: str | None, sides: Columns) -> dict[str, list[Path]]:
-    """Return the files of each split; none if only `datasets` can read the folder."""
+def _find_split_files(folder: Path, config: str | None, columns: ColumnSelection) -> dict[str, list[Path]]:
+    """Return a dataset folder's files by split; an empty dict if the folder must be loaded by `datasets`
+    instead.
+    """
     if hub.is_saved_dataset(folder):
         return {}
-    if declared := hub.read_card_files(folder, config):
+    if declared := hub.read_split_files_from_dataset_card(folder, config):
         splits = {SPLITS[split]: paths for split, paths in declared.items() if split in SPLITS}
         files = list(itertools.chain(*splits.values()))
         return (
@@ -246,56 +263,65 @@ def _find_split_files(folder: Path, config: str | None, sides: Columns) -> dict[
         folder /= config
     elif config not in (None, "default"):
         logger.warning("%s has no configuration %r; the whole folder is read", folder, config)
-    files = _list_folder(folder, sides)
-    return folders.assign_pair_splits(folder, files) if files else {}
+    files = _list_translation_files(folder, columns)
+    return folders.assign_translation_splits(folder, files) if files else {}
 
 
-def _list_folder(folder: Path, sides: Columns) -> list[Path]:
-    """Return a folder's tables, else the source files of its parallel corpora, and warn about the rest."""
+def _list_translation_files(folder: Path, columns: ColumnSelection) -> list[Path]:
+    """Return the files of a folder that hold sentence pairs: its tables (CSV, JSON, Parquet), else the
+    source-language files of its parallel corpora.
+
+    Warn about the others.
+    """
     visible = folders.list_files(folder)
-    corpora = dict(parallel.match_files(visible, sides))
+    corpora = dict(parallel.pair_source_and_target_files(visible, columns))
     both_sides = {*corpora, *corpora.values()}
     others = [file for file in visible if file not in both_sides]
     # Beside a parallel corpus, a .txt file is only a table if it is named as a split.
     named = [
         file
         for file in others
-        if folders.has_split(folder, file) and not parallel.is_language_file(file, sides)
+        if folders.path_names_a_split(folder, file) and not parallel.is_language_file(file, columns)
     ]
     if corpora and not (
-        folders.select_files(others, readers.EXTENSIONS) or folders.select_files(named, SUFFIXES)
+        folders.select_files_by_extension(others, readers.EXTENSIONS)
+        or folders.select_files_by_extension(named, SUFFIXES)
     ):
-        folders.warn_skipped(folder, visible, both_sides)
+        folders.warn_about_skipped_files(folder, visible, both_sides)
         return list(corpora)
-    files = folders.select_files(others, readers.EXTENSIONS, (".arrow", ".zip", ".zst"), SUFFIXES)
+    files = folders.select_files_by_extension(
+        others, readers.EXTENSIONS, (".arrow", ".zip", ".zst"), SUFFIXES
+    )
     if files and decoding.get_extension(files[0]) in SUFFIXES:
-        folders.warn_skipped(folder, visible, files)
+        folders.warn_about_skipped_files(folder, visible, files)
         return files
-    if not files and (lone := [file for file in others if parallel.is_language_file(file, sides)]):
-        raise parallel.missing_language_error(lone[0], sides)
+    if not files and (lone := [file for file in others if parallel.is_language_file(file, columns)]):
+        raise parallel.make_missing_language_error(lone[0], columns)
     return []
 
 
-def _load_hub_pairs(name: str, config: str | None, sides: Columns, limit: int | None) -> dict[str, Any]:
+def _load_hub_pairs(
+    name: str, config: str | None, columns: ColumnSelection, limit: int | None
+) -> dict[str, Any]:
     splits: dict[str, Any] = {}
     for split, rows in hub.load_splits(name, config).items():
         if split in SPLITS and SPLITS[split] not in splits:
             if len(rows) == 0:
-                raise _no_pairs_error(f"{name}, {split}")
+                raise _make_no_pairs_error(f"{name}, {split}")
             splits[SPLITS[split]] = rows.select(range(min(limit or len(rows), len(rows)))).map(
                 _extract_pairs,
                 batched=True,
-                fn_kwargs={"place": f"a row of {f'{name}, {split}'!r}", "sides": sides},
+                fn_kwargs={"place": f"a row of {f'{name}, {split}'!r}", "columns": columns},
                 remove_columns=rows.column_names,
             )
     if not splits:
-        raise _no_pairs_error(name)
+        raise _make_no_pairs_error(name)
     return splits
 
 
-def _extract_pairs(batch: dict[str, list[Any]], place: str, sides: Columns) -> dict[str, list[str]]:
+def _extract_pairs(batch: dict[str, list[Any]], place: str, columns: ColumnSelection) -> dict[str, list[str]]:
     rows = (dict(zip(batch, values, strict=True)) for values in zip(*batch.values(), strict=True))
-    return _clean_pairs([sides.texts(row, place) for row in rows])
+    return _clean_pairs([columns.get_row_texts(row, place) for row in rows])
 
 
 def _drop_blank_pairs(rows: Any, name: str) -> Any:
@@ -330,7 +356,9 @@ def _load_bundled_pairs(source_lang: str, target_lang: str, limit: int | None) -
             f"it has {', '.join(sorted(shipped))}, in both directions",
             "give your own with --train_file, or --dataset_name",
         )
-    rows = _load_files([path], _choose_columns(source_lang, target_lang, None, None), None)
+    rows = _load_pairs_from_files(
+        [path], _choose_source_target_columns(source_lang, target_lang, None, None), None
+    )
     parts: dict[str, list[int]] = {"train": [], "validation": [], "test": []}
     for number, text in enumerate(rows["source" if source_lang.startswith("en") else "target"]):
         tenth = int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") % 10
@@ -338,5 +366,5 @@ def _load_bundled_pairs(source_lang: str, target_lang: str, limit: int | None) -
     return {split: rows.select(numbers[:limit]) for split, numbers in parts.items()}
 
 
-def _no_pairs_error(name: str) -> DataError:
+def _make_no_pairs_error(name: str) -> DataError:
     return DataError(f"{name!r} holds no pairs", "expected at least one row", "give another one")

@@ -7,54 +7,61 @@ from pathlib import Path
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, readers
-from hf_decentral.text.columns import Columns
+from hf_decentral.text.columns import ColumnSelection
 
 LINE_CHARACTERS = 1 << 24
 
 
-def _split_name(file: Path) -> tuple[Path, str]:
-    """Return the corpus and the language that a name gives: ``train`` and ``en`` for ``train.en.txt.gz``."""
-    file = decoding.strip_compression(file)
+def _split_corpus_and_language(file: Path) -> tuple[Path, str]:
+    """Split a file name into corpus name and language: ``train`` and ``en`` for ``train.en.txt.gz``."""
+    file = decoding.strip_compression_suffix(file)
     if file.suffix.lower() == ".txt":
         file = file.with_suffix("")
     return file.with_suffix(""), file.suffix[1:]
 
 
-def is_language_file(file: Path, sides: Columns) -> bool:
+def is_language_file(file: Path, columns: ColumnSelection) -> bool:
     """Return whether a file's suffix names the source or the target language, as in ``train.en``."""
-    language = _split_name(file)[1]
+    language = _split_corpus_and_language(file)[1]
     if language.isdecimal() or decoding.get_extension(file) in readers.EXTENSIONS:
         return False
-    return any(sides.find(name, [language]) == language for name in sides.names)
+    return any(columns.find_matching_key(name, [language]) == language for name in columns.names)
 
 
-def match_files(files: Iterable[Path], sides: Columns) -> list[tuple[Path, Path]]:
-    """Return the source and target file of each corpus that has both."""
+def pair_source_and_target_files(files: Iterable[Path], columns: ColumnSelection) -> list[tuple[Path, Path]]:
+    """Pair up the source and target language files of each corpus, such as ``train.en`` and ``train.de``."""
     corpora: dict[Path, dict[str, Path]] = {}
     for file in sorted(files):
-        if is_language_file(file, sides):
-            corpus, language = _split_name(file)
+        if is_language_file(file, columns):
+            corpus, language = _split_corpus_and_language(file)
             corpora.setdefault(corpus, {}).setdefault(language, file)
-    found = ([each.get(sides.find(name, each)) for name in sides.names] for each in corpora.values())
+    found = (
+        [each.get(columns.find_matching_key(name, each)) for name in columns.names]
+        for each in corpora.values()
+    )
     return [(source, target) for source, target in found if source and target and source != target]
 
 
-def find_files(file: Path, sides: Columns) -> tuple[Path, ...]:
-    """Return the source and target file of the corpus that a file belongs to; for a table, only itself."""
-    if not is_language_file(file, sides):
+def find_source_and_target_files(file: Path, columns: ColumnSelection) -> tuple[Path, ...]:
+    """Return the source and target language files of the corpus that ``file`` belongs to; only ``file`` if it
+    has no counterpart, as for a CSV table.
+    """
+    if not is_language_file(file, columns):
         return (file,)
-    corpus, language = _split_name(file)
-    names = ((other, *_split_name(other)) for other in file.parent.iterdir())
+    corpus, language = _split_corpus_and_language(file)
+    names = ((other, *_split_corpus_and_language(other)) for other in file.parent.iterdir())
     others = [other for other, stem, tag in names if stem == corpus and tag != language]
-    return next((pair for pair in match_files([file, *others], sides) if file in pair), (file,))
+    return next(
+        (pair for pair in pair_source_and_target_files([file, *others], columns) if file in pair), (file,)
+    )
 
 
-def missing_language_error(file: Path, sides: Columns) -> DataError:
-    """Return the error for a file of one language without that of the other."""
-    corpus = _split_name(file)[0].name
+def make_missing_language_error(file: Path, columns: ColumnSelection) -> DataError:
+    """Return the error for a file such as ``train.en`` whose counterpart in the other language is missing."""
+    corpus = _split_corpus_and_language(file)[0].name
     return DataError(
         f"{str(file)!r} has no file of the other language beside it",
-        f"expected {' and '.join(f'{corpus}.{name}' for name in sides.names)}",
+        f"expected {' and '.join(f'{corpus}.{name}' for name in columns.names)}",
         "add the missing file, or check --source_lang and --target_lang",
     )
 
@@ -73,15 +80,15 @@ def read_pairs(source: Path, target: Path) -> Iterator[list[str]]:
             "expected the same number, each line the translation of the same line in the other file",
             "restore the files; if one was filtered, remove the same lines from the other",
         )
-    both = (decoding.read_whole_lines(file, LINE_CHARACTERS) for file in (source, target))
+    both = (decoding.read_lines_with_length_limit(file, LINE_CHARACTERS) for file in (source, target))
     for (_, one), (_, other) in zip(*both, strict=False):  # either may end with blank lines
         yield [one, other]
 
 
 def _count_lines(file: Path) -> tuple[int, int]:
-    """Return the number of lines, and that of the last one that is not blank."""
+    """Return a file's number of lines, with and without trailing blank lines."""
     count = end = 0
-    for count, line in decoding.read_whole_lines(file, LINE_CHARACTERS):
+    for count, line in decoding.read_lines_with_length_limit(file, LINE_CHARACTERS):
         if not line.isspace():
             end = count
     return count, end

@@ -27,12 +27,13 @@ class TextData:
     corpus: Corpus
     tokenizer: Any
     fraction: float  # of the documents held out for validation, where the dataset has no split for it
-    packed: packing.Packed | None  # all tokens, mapped from the cache; None: the text is streamed
+    packed: packing.PackedTokens | None  # all tokens, mapped from the cache; None: the text is streamed
 
     def batches(
         self, block_size: int, batch_size: int | Fraction, *, worker: int = 0, workers: int = 1, seed: int = 0
     ) -> ContextBatches | StreamBatches:
-        """Return an endless iterator of this worker's training batches. A fractional size is their mean.
+        """Return an endless iterator of this worker's training batches. With a fractional ``batch_size``,
+        batches vary in size and have that mean.
 
         Raises:
             DataError: there is too little text for one global batch.
@@ -48,7 +49,9 @@ class TextData:
     def validation(
         self, block_size: int, batch_size: int, *, worker: int = 0, workers: int = 1, limit: int = 0
     ) -> list[Any]:
-        """Return this worker's batches of at most ``limit`` validation contexts (0: all; streams: 1,024)."""
+        """Return this worker's validation batches, out of at most ``limit`` sequences over all workers. 0
+        means all, or 1,024 for a streamed dataset.
+        """
         if self.packed is not None:
             tokens = self.packed.valid
         else:
@@ -88,5 +91,9 @@ def load_text(
         )
     corpus = resolve(dataset, text_column, streaming=streaming)
     loaded = tokenizers.load_tokenizer(tokenizer, corpus, validation_fraction, cache_dir)
-    packed = None if streaming else packing.pack(corpus, loaded, validation_fraction, cache_dir)
+    packed = (
+        None
+        if streaming
+        else packing.tokenize_and_cache_corpus(corpus, loaded, validation_fraction, cache_dir)
+    )
     return TextData(corpus, loaded, validation_fraction, packed)

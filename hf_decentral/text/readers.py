@@ -16,7 +16,7 @@ from typing import Any
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, delimited
-from hf_decentral.text.columns import Columns, JsonFloat, NumericText
+from hf_decentral.text.columns import ColumnSelection, JsonFloat, NumericText
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +35,9 @@ _NOT_JSON_LINES = re.compile(r"\s*(?:\[\s*[{\]]|\{\s*\n|\{.*[\[{] *\r?\n)")
 _NEXT_VALUE = re.compile(r"[^\s,]|\Z")
 
 
-def read_rows(path: Path, columns: Columns, warn: delimited.Warn = logger.warning) -> Iterator[list[str]]:
+def read_rows(
+    path: Path, columns: ColumnSelection, warn: delimited.Warn = logger.warning
+) -> Iterator[list[str]]:
     """Yield the text of the wanted columns for each row, and call ``warn`` about ambiguous content.
 
     Raises:
@@ -49,31 +51,37 @@ def read_rows(path: Path, columns: Columns, warn: delimited.Warn = logger.warnin
     return delimited.read_rows(path, columns, warn)
 
 
-def _read_parquet(path: Path, columns: Columns) -> Iterator[list[str]]:
+def _read_parquet(path: Path, columns: ColumnSelection) -> Iterator[list[str]]:
     import pyarrow.parquet  # type: ignore[import-untyped]  # slow to import
 
     place = repr(str(path))
     try:
         with pyarrow.parquet.ParquetFile(path) as file:
             unread = dict.fromkeys(file.schema_arrow.names)  # so that an error lists all columns
-            for batch in file.iter_batches(batch_size=1_000, columns=columns.present(unread) or None):
-                yield from (columns.texts(unread | row, place) for row in batch.to_pylist())
+            for batch in file.iter_batches(
+                batch_size=1_000, columns=columns.select_matching_keys(unread) or None
+            ):
+                yield from (columns.get_row_texts(unread | row, place) for row in batch.to_pylist())
     except (OSError, pyarrow.ArrowException) as error:
-        raise decoding.unreadable_error(path, error) from error
+        raise decoding.make_unreadable_file_error(path, error) from error
 
 
-def _read_json(path: Path, columns: Columns) -> Iterator[list[str]]:
+def _read_json(path: Path, columns: ColumnSelection) -> Iterator[list[str]]:
     name = repr(str(path))
     # Only a .json file may hold a whole table in one object; in JSON lines, a list is a wrong cell.
     nested = decoding.get_extension(path) == ".json"
     for line, record in read_json_records(path):
-        for row in _unnest(record, columns) if nested else [record]:
+        for row in _extract_nested_rows(record, columns) if nested else [record]:
             if row:
-                yield columns.texts(row, f"line {line} of {name}", numbers=True)
+                yield columns.get_row_texts(row, f"line {line} of {name}", numbers=True)
 
 
-def _refuse_numeric_columns(rows: Iterator[list[str]], path: Path, columns: Columns) -> Iterator[list[str]]:
-    """Yield the rows as plain text, unless a column holds only numbers, such as ids or labels."""
+def _refuse_numeric_columns(
+    rows: Iterator[list[str]], path: Path, columns: ColumnSelection
+) -> Iterator[list[str]]:
+    """Yield the rows with every cell as a string; raise a DataError if a column holds only numbers, such as
+    ids or labels.
+    """
     kinds: list[set[type]] = [set() for _ in columns.names]
     for row in itertools.islice(rows, SAMPLE_ROWS):
         for seen, cell in zip(kinds, row, strict=True):
@@ -87,9 +95,13 @@ def _refuse_numeric_columns(rows: Iterator[list[str]], path: Path, columns: Colu
     yield from (list(map(str, row)) for row in rows)
 
 
-def _unnest(record: dict[str, Any], columns: Columns) -> list[dict[str, Any]]:
-    """Return the rows of ``{"data": [rows]}`` or of pandas' ``{column: {index: cell}}``, else the record."""
-    keys = columns.present(record)
+def _extract_nested_rows(record: dict[str, Any], columns: ColumnSelection) -> list[dict[str, Any]]:
+    """Return the rows of a JSON object that holds a whole table, as ``{"data": [rows]}`` or pandas'
+    ``{column: {index: cell}}``.
+
+    Any other object is a single row.
+    """
+    keys = columns.select_matching_keys(record)
     if not keys:
         tables = [value for value in record.values() if isinstance(value, list) and value]
         return tables[0] if len(tables) == 1 and all(isinstance(row, dict) for row in tables[0]) else [record]
@@ -105,27 +117,29 @@ def read_json_records(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
         _stream_json_values(path) if _NOT_JSON_LINES.match(head) else _parse_json_lines(path)
     ):
         if not isinstance(value, dict):
-            raise _invalid_json_error(path, number, f"it is a {type(value).__name__}")
+            raise _make_invalid_json_error(path, number, f"it is a {type(value).__name__}")
         yield number, value
 
 
-def _get_object_limit(path: Path) -> int:
+def _get_max_json_object_length(path: Path) -> int:
     return TABLE_CHARACTERS if decoding.get_extension(path) == ".json" else ROW_CHARACTERS
 
 
 def _parse_json_lines(path: Path) -> Iterator[tuple[int, Any]]:
-    for number, line in decoding.read_whole_lines(path, _get_object_limit(path)):
+    for number, line in decoding.read_lines_with_length_limit(path, _get_max_json_object_length(path)):
         try:
             if text := line.lstrip("\ufeff").strip():
                 yield number, _DECODER.decode(text)
         except (ValueError, RecursionError) as error:
-            raise _invalid_json_error(path, number, _describe_json_error(error)) from error
+            raise _make_invalid_json_error(path, number, _describe_json_error(error)) from error
         except MemoryError as error:
-            raise decoding.out_of_memory_error(path, number) from error
+            raise decoding.make_out_of_memory_error(path, number) from error
 
 
 def _stream_json_values(path: Path) -> Iterator[tuple[int, Any]]:
-    """Yield the items of an array, or indented objects, without loading the whole file as `json` would."""
+    """Yield the line number and value of each item in a JSON array, or of each pretty-printed object, without
+    loading the whole file.
+    """
     chunks = (chunk for _, chunk in decoding.read_lines(path, BLOCK))
     text, position, number, in_array = "", 0, 1, False
     while True:
@@ -137,26 +151,26 @@ def _stream_json_values(path: Path) -> Iterator[tuple[int, Any]]:
         try:
             value, position = _DECODER.raw_decode(text, start)
         except RecursionError as error:
-            raise _invalid_json_error(path, number, _describe_json_error(error)) from error
+            raise _make_invalid_json_error(path, number, _describe_json_error(error)) from error
         except ValueError as error:
-            longest = ROW_CHARACTERS if in_array else _get_object_limit(path)
+            longest = ROW_CHARACTERS if in_array else _get_max_json_object_length(path)
             if len(text) - start > longest:
                 part = f"the unfinished or malformed value ({_describe_json_error(error)}) at line {number}"
-                raise decoding.too_long_error(path, part, longest) from error
+                raise decoding.make_too_long_error(path, part, longest) from error
             # The value may only be incomplete. Doubling keeps the retries linear in its length.
-            if more := _take_characters(chunks, max(BLOCK, len(text) - start)):
+            if more := _read_at_least_characters(chunks, max(BLOCK, len(text) - start)):
                 text, position = text[start:] + more, 0
                 continue
             if start < len(text):
-                raise _invalid_json_error(path, number, _describe_json_error(error)) from error
+                raise _make_invalid_json_error(path, number, _describe_json_error(error)) from error
             if in_array:
-                raise _invalid_json_error(path, number, "the file ends before the array's ]") from error
+                raise _make_invalid_json_error(path, number, "the file ends before the array's ]") from error
             return
         yield number, value
         number += text.count("\n", start, position)
 
 
-def _take_characters(chunks: Iterator[str], characters: int) -> str:
+def _read_at_least_characters(chunks: Iterator[str], characters: int) -> str:
     taken = []
     while characters > 0 and (chunk := next(chunks, "")):
         taken.append(chunk)
@@ -170,7 +184,7 @@ def _describe_json_error(error: Exception) -> str:
     return "it is nested too deeply" if isinstance(error, RecursionError) else str(error)
 
 
-def _invalid_json_error(path: Path, number: int, cause: str) -> DataError:
+def _make_invalid_json_error(path: Path, number: int, cause: str) -> DataError:
     return DataError(
         f"line {number} of {str(path)!r} is not a JSON object ({cause})",
         "expected one JSON object on each line, or one array of objects",

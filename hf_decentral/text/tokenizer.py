@@ -13,7 +13,7 @@ from typing import Any
 
 from hf_decentral.errors import DataError, out_of_range
 from hf_decentral.text import packing
-from hf_decentral.text.corpus import READER_VERSION, Corpus, empty_dataset_error
+from hf_decentral.text.corpus import READER_VERSION, Corpus, make_empty_dataset_error
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ def load_tokenizer(name: str, corpus: Corpus, fraction: float, cache_dir: str | 
             )
         texts = _iter_training_texts(corpus, fraction)
         tokenizer = _load_or_train_bpe(texts, f"{corpus.fingerprint} {fraction}", int(size), cache_dir)
-        _warn_if_changed(tokenizer, corpus, fraction, int(size), cache_dir)
+        _warn_if_vocabulary_changed(tokenizer, corpus, fraction, int(size), cache_dir)
     else:
         tokenizer = _load_pretrained(name)
     if tokenizer.eos_token_id is None:
@@ -66,10 +66,12 @@ def load_tokenizer(name: str, corpus: Corpus, fraction: float, cache_dir: str | 
     return tokenizer
 
 
-def _warn_if_changed(
+def _warn_if_vocabulary_changed(
     tokenizer: Any, corpus: Corpus, fraction: float, size: int, cache_dir: str | None
 ) -> None:
-    """Warn if an earlier reader gave these files another vocabulary, on which checkpoints may depend."""
+    """Warn if an earlier version of the package trained a different BPE vocabulary on the same files, because
+    old checkpoints may depend on it.
+    """
     unversioned = corpus.fingerprint.removesuffix(READER_VERSION)
     earlier = _get_cache_folder(f"{unversioned} {fraction}", size, cache_dir)
     if unversioned == corpus.fingerprint or not (earlier / "tokenizer_config.json").exists():
@@ -115,7 +117,7 @@ def _iter_training_texts(corpus: Corpus, fraction: float) -> Iterator[str]:
         if read >= TRAINING_CHARACTERS:
             return
     if read == 0:
-        raise empty_dataset_error(corpus.name)
+        raise make_empty_dataset_error(corpus.name)
 
 
 def load_vocabulary(pairs: Any, size: int = 32_000, cache_dir: str | None = None) -> Any:
@@ -165,7 +167,7 @@ def _load_or_train_bpe(
     """Return the cached tokenizer for this fingerprint, and train it on ``texts`` first if there is none."""
     import transformers
 
-    folder = packing.build_once(
+    folder = packing.build_cache_once(
         _get_cache_folder(fingerprint, size, cache_dir, sentences),
         lambda temporary: _train_bpe(texts, size, sentences).save_pretrained(str(temporary)),
         lambda folder: (folder / "tokenizer_config.json").exists(),

@@ -19,7 +19,8 @@ from tests.experiments.test_report import gpt2, translation
 )
 def test_published_bands_are_two_standard_deviations(topology, optim, metric, mean, two_sigma):
     assert (
-        paper.Figure(topology, optim, metric, mean, two_sigma / 2) in paper.PUBLISHED["translation"].figures
+        paper.PublishedResult(topology, optim, metric, mean, two_sigma / 2)
+        in paper.PUBLISHED["translation"].figures
     )
 
 
@@ -28,8 +29,8 @@ def test_published_times_stand_only_beside_a_run_of_that_size(tmp_path, steps, m
     shape = {"n_layer": 12, "n_embd": 768}
     folder = gpt2(tmp_path / "run", [3.0], topology="aer", optim="accumadamw", steps=steps, settings=shape)
     methods = report.load([folder]).methods
-    assert {figure.metric for _, figure in paper.match_figures(methods)} == metrics
-    assert "4 hosts with 4 A100" in paper.list_differences(methods[0].runs[0])[-1]
+    assert {figure.metric for _, figure in paper.match_published_results(methods)} == metrics
+    assert "4 hosts with 4 A100" in paper.list_differences_from_paper(methods[0].runs[0])[-1]
 
 
 def test_missing_wordnet_is_reported_before_the_first_run(tmp_path, monkeypatch, capsys):
@@ -38,7 +39,7 @@ def test_missing_wordnet_is_reported_before_the_first_run(tmp_path, monkeypatch,
 
     monkeypatch.setenv("NLTK_DATA", str(tmp_path))
     monkeypatch.setattr("nltk.data.path", [])
-    monkeypatch.setattr(Runner, "_train", stop)
+    monkeypatch.setattr(Runner, "_launch_training_run", stop)
     with pytest.raises(InterruptedError):
         Reproduce("translation", output_dir=tmp_path).run()
     assert capsys.readouterr().out.count("WordNet was not found") == 1

@@ -62,7 +62,7 @@ def test_json_survives_a_failed_plot(tmp_path):
 def test_seeds_are_paired_and_a_miss_is_not_averaged_away(tmp_path):
     base = [gpt2(tmp_path / "a0", [6.0, 4.0]), gpt2(tmp_path / "a1", [6.0, 2.0])]
     ours = [gpt2(tmp_path / "b0", [5.0, 3.0]), gpt2(tmp_path / "b1", [5.0, 3.6])]
-    comparison = report.compare_groups([("base", base), ("ours", ours)])
+    comparison = report.compare_run_folders([("base", base), ("ours", ours)])
     assert tables.format_cell(comparison.methods[0], "val_loss") == "3.0000 ± 1.4142"
     assert tables.format_cell(comparison.methods[1], TIME_TO_LOSS) == "15.0 (1 of 2 seeds)"
     assert comparison.as_dict()["methods"][1][TIME_TO_LOSS] == {
@@ -78,7 +78,7 @@ def test_seeds_are_paired_and_a_miss_is_not_averaged_away(tmp_path):
 def test_a_gap_that_every_seed_shows_is_not_level(tmp_path):
     losses = {"base": (4.0, 5.0), "ours": (4.04, 5.05)}
     groups = [(name, [gpt2(tmp_path / str(x), [x]) for x in each]) for name, each in losses.items()]
-    assert "ends 1.0 % above" in describe_outcomes(report.compare_groups(groups).methods)[0]
+    assert "ends 1.0 % above" in describe_outcomes(report.compare_run_folders(groups).methods)[0]
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_a_gap_that_every_seed_shows_is_not_level(tmp_path):
 )
 def test_the_link_is_related_to_a_real_cluster(tmp_path, link, expected):
     groups = [("a", [gpt2(tmp_path / "a", [2.0], topology="allreduce", workers=4)])]
-    report.write_index(tmp_path, groups, about="", link=link, computed=False, with_paper=False)
+    report.write_experiment_index(tmp_path, groups, about="", link=link, computed=False, with_paper=False)
     sentence = report.load([tmp_path]).as_dict()["similar_cluster"]
     assert expected in sentence if expected else sentence is None
 
@@ -116,7 +116,7 @@ def test_a_diverged_baseline_sets_no_target(tmp_path):
 
 
 def test_computed_times_add_the_transfer_and_say_so(tmp_path, capsys):
-    comparison = report.compare_groups([("a", [gpt2(tmp_path / "a", [6.0, 4.0])])], "200mbit")
+    comparison = report.compare_run_folders([("a", [gpt2(tmp_path / "a", [6.0, 4.0])])], "200mbit")
     content = comparison.as_dict()
     (run,) = content["runs"]
     assert (run["measured_seconds"], run["seconds"], run[TIME_TO_LOSS], run["step_seconds"]) == (
@@ -163,7 +163,7 @@ def test_worse_translations_are_significant_and_equal_ones_are_not(tmp_path):
 
 
 def test_noise_in_sentence_scores_is_not_significant():
-    assert significance.mean_p_value([0.5] * 100, [0.3, 0.71] * 50) > 0.2
+    assert significance.compute_mean_score_p_value([0.5] * 100, [0.3, 0.71] * 50) > 0.2
 
 
 def test_other_test_sentences_are_not_paired(tmp_path):
@@ -180,6 +180,8 @@ def test_published_figures_stand_only_beside_the_same_method(tmp_path):
         gpt2(tmp_path / "adam", [3.0], topology="aer", optim="adamw"),
         gpt2(tmp_path / "int4", [3.0], topology="allreduce", averaging="int4", optim="adamw"),
     ]
-    assert {method.label for method, _ in paper.match_figures(report.load(folders).methods)} == {"same"}
-    differences = "\n".join(paper.list_differences(read_run(folders[0])))
+    assert {method.label for method, _ in paper.match_published_results(report.load(folders).methods)} == {
+        "same"
+    }
+    differences = "\n".join(paper.list_differences_from_paper(read_run(folders[0])))
     assert "steps: 1 (paper: 600000)" in differences and "n_layer" not in differences

@@ -15,7 +15,7 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.lockstep import Simulation, build_plan, make_arguments
+from hf_decentral.simulator.lockstep import Simulation, build_gossip_plan, make_decentralize_arguments
 from hf_decentral.simulator.results import Setup, make_optimizer_factory
 from hf_decentral.simulator.shards import split_samples
 from tests.processes import run
@@ -48,7 +48,7 @@ def fitting(topology: str) -> list[str]:
     results = []
     for name in SYNCHRONOUS:
         with suppress(SettingsError):
-            build_plan(make_arguments(setup(name, topology)))
+            build_gossip_plan(make_decentralize_arguments(setup(name, topology)))
             results.append(name)
     return results
 
@@ -61,7 +61,9 @@ def one_worker(worker: int, topology: str, whole: bool) -> dict[str, Any]:
         given, model = chosen.problem, copy.deepcopy(chosen.problem.model)
         shards = split_samples(given, WORKERS, chosen.skew, chosen.seed)
         optimizer = decentralize(
-            make_optimizer_factory(chosen.algorithm)(model), model=model, **make_arguments(chosen)
+            make_optimizer_factory(chosen.algorithm)(model),
+            model=model,
+            **make_decentralize_arguments(chosen),
         )
         for step in range(STEPS):
             samples = shards.draw_batch(step, chosen.batch)[worker]

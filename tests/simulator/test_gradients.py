@@ -10,20 +10,22 @@ from torch import Tensor, nn
 
 from hf_decentral.errors import ParameterError
 from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.gradients import CHUNK_BYTES, Gradients, stack_parameters
-from hf_decentral.simulator.shards import Shards, split_samples
+from hf_decentral.simulator.gradients import CHUNK_BYTES, WorkerGradientComputer, stack_parameters
+from hf_decentral.simulator.shards import DataShards, split_samples
 
 WORKERS = 5
 
 
-def prepared(problem: Problem, chunk: int | None = None) -> tuple[Gradients, dict[str, nn.Parameter], Shards]:
+def prepared(
+    problem: Problem, chunk: int | None = None
+) -> tuple[WorkerGradientComputer, dict[str, nn.Parameter], DataShards]:
     """Workers that have gone apart."""
     shards = split_samples(problem, WORKERS)
     params = stack_parameters(problem.model, WORKERS)
     draw = torch.Generator().manual_seed(0)
     for p in params.values():
         p.data += 0.1 * torch.randn(p.shape, generator=draw, dtype=p.dtype)
-    return Gradients(problem, params, shards, 3, chunk), params, shards
+    return WorkerGradientComputer(problem, params, shards, 3, chunk), params, shards
 
 
 def alone(problem: Problem, params: dict[str, nn.Parameter], samples: Tensor, worker: int) -> list[Tensor]:
@@ -121,7 +123,7 @@ def test_layers_draw_for_each_worker_and_the_same_again_in_the_same_step():
     draw = torch.Generator().manual_seed(1)
     problem = own(model, torch.ones(40, 64), torch.randn(40, 2, generator=draw))
     params = stack_parameters(model, WORKERS)
-    gradients = Gradients(problem, params, split_samples(problem, WORKERS), 1, None)
+    gradients = WorkerGradientComputer(problem, params, split_samples(problem, WORKERS), 1, None)
     state = torch.get_rng_state()
     gradients(0)
     first = params["1.weight"].grad.clone()
@@ -187,7 +189,7 @@ def test_large_numbers_are_finite():
     params = stack_parameters(problem.model, WORKERS)
     for p in params.values():
         p.data.fill_(3000.0)
-    gradients = Gradients(problem, params, split_samples(problem, WORKERS), 1, None)
+    gradients = WorkerGradientComputer(problem, params, split_samples(problem, WORKERS), 1, None)
     gradients(0)  # a gradient of some 1e34, whose square is none
     assert gradients.bad == []
     assert float(params["weight"].grad.min()) > 1e30

@@ -167,7 +167,7 @@ def test_a_non_finite_gradient_can_be_skipped():
     expected = sum(7 in shards.draw_batch(step, 2)[owner] for step in range(60))
     assert simulation.skipped == expected > 0
     assert bool(simulation.params["x"].isfinite().all())
-    assert simulation.compute() == simulation.compute()  # a mean of finite losses
+    assert simulation.compute_train_loss() == simulation.compute_train_loss()  # a mean of finite losses
 
 
 def test_when_all_are_lost_nothing_is_left_out():
@@ -205,7 +205,7 @@ def test_who_joins_begins_with_the_mean_of_its_neighbours():
     x.copy_(torch.randn_like(x))
     simulation.step()
     before = x.clone()
-    simulation.compute()
+    simulation.compute_train_loss()
     before[2] = (before[1] + before[3]) / 2
     torch.testing.assert_close(x, before, rtol=1e-12, atol=1e-12)
 

@@ -50,7 +50,7 @@ def test_decentralized_muon(topology: str, shape: tuple[int, int]) -> None:
 
     model = nn.Linear(shape[1], shape[0], bias=False, dtype=torch.float64)
     params = {"weight": nn.Parameter(torch.from_numpy(x.copy()))}
-    optimizer = per_worker.stack_optimizer(
+    optimizer = per_worker.build_stacked_optimizer(
         params, model, lambda each: table.build("muon", each, lr=RATE, weight_decay=DECAY, momentum=MU)
     )
     decentralize(optimizer, topology, transport=Memory(WORKERS))

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from hf_decentral.optimizers import table
 from hf_decentral.simulator.gradients import stack_parameters
-from hf_decentral.simulator.per_worker import OptimizerFactory, StackedOptimizer, stack_optimizer
+from hf_decentral.simulator.per_worker import OptimizerFactory, StackedOptimizer, build_stacked_optimizer
 
 WORKERS, STEPS = 4, 9
 IDLE = {0: {3}, 2: {1}, 5: {0, 1}, 6: {1}}  # by step
@@ -55,12 +55,12 @@ def alone(name: str, worker: int) -> list[Tensor]:
 def test_stacked_optimizers_match_separate_ones(name: str, stop: int | None):
     model, make = making(name)
     params = stack_parameters(model, WORKERS)
-    optimizer: StackedOptimizer = stack_optimizer(params, model, make)
+    optimizer: StackedOptimizer = build_stacked_optimizer(params, model, make)
     for step in range(STEPS):
         if step == stop:
             file = io.BytesIO()
             torch.save(optimizer.state_dict(), file)
-            optimizer = stack_optimizer(params, model, make)
+            optimizer = build_stacked_optimizer(params, model, make)
             file.seek(0)
             optimizer.load_state_dict(torch.load(file, weights_only=True))
         if step in JOINS:
@@ -76,7 +76,7 @@ def test_stacked_optimizers_match_separate_ones(name: str, stop: int | None):
 
 def test_it_stays_an_optimizer_of_its_class():
     model, make = making("sgd")
-    optimizer = stack_optimizer(stack_parameters(model, WORKERS), model, make)
+    optimizer = build_stacked_optimizer(stack_parameters(model, WORKERS), model, make)
     assert isinstance(optimizer, torch.optim.SGD) and type(optimizer).__name__ == "SGD"
     steps: list[int] = []
     optimizer.register_step_post_hook(lambda *_: steps.append(1))
@@ -88,7 +88,7 @@ def test_it_stays_an_optimizer_of_its_class():
 def test_a_separate_optimizer_holds_only_its_own_row():
     model, make = making("adam")
     params = stack_parameters(model, WORKERS)
-    optimizer = stack_optimizer(params, model, make)
+    optimizer = build_stacked_optimizer(params, model, make)
     for idle in (frozenset[int](), frozenset({1})):
         optimizer.idle = idle
         for p in params.values():

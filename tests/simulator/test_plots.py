@@ -131,13 +131,13 @@ def test_of_27_algorithms_six_are_reported_apart(figures: list[Figure], tmp_path
 @pytest.mark.parametrize(("algorithms", "topologies"), [(10, 1), (1, 10), (2, 5), (3, 3), (5, 2)])
 def test_as_many_as_have_labels_are_reported_apart(algorithms: int, topologies: int):
     runs = [run(f"method{n}", f"graph{k}") for n in range(algorithms) for k in range(topologies)]
-    styles = [repr(sorted(style.items())) for style in plots._assign_styles(group_runs(runs)).values()]
+    styles = [repr(sorted(style.items())) for style in plots._assign_line_styles(group_runs(runs)).values()]
     assert len(set(styles)) == len(styles) == algorithms * topologies
 
 
 def test_a_colour_is_an_algorithm_and_a_dash_a_topology():
     groups = group_runs([run(name, topology) for name in ("dpsgd", "dadam") for topology in ("ring", "aer")])
-    styles = plots._assign_styles(groups)
+    styles = plots._assign_line_styles(groups)
     assert styles["dpsgd, ring"]["color"] == styles["dpsgd, aer"]["color"] != styles["dadam, aer"]["color"]
     assert styles["dpsgd, aer"]["linestyle"] == styles["dadam, aer"]["linestyle"] != "-"
 

@@ -17,7 +17,7 @@ from hf_decentral import simulate
 from hf_decentral.errors import CheckpointError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Run, problems
-from hf_decentral.simulator.save import Checkpoint, defer_interrupt
+from hf_decentral.simulator.save import SimulationCheckpoint, defer_interrupt
 from hf_decentral.timing import Cluster
 
 STEPS = 14
@@ -132,7 +132,7 @@ def test_a_file_that_is_no_checkpoint(content: bytes, tmp_path: Path):
 def test_a_place_where_nothing_can_be_written(tmp_path: Path):
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(CheckpointError, match="cannot be written"):
-        Checkpoint(tmp_path / "file" / "run", {}).write({})
+        SimulationCheckpoint(tmp_path / "file" / "run", {}).write({})
 
 
 def test_a_failed_write_keeps_the_old_checkpoint(tmp_path: Path):
@@ -140,7 +140,7 @@ def test_a_failed_write_keeps_the_old_checkpoint(tmp_path: Path):
         def __reduce__(self) -> Any:
             raise OSError("no room left")
 
-    checkpoint = Checkpoint(tmp_path / "run", {"a": 1})
+    checkpoint = SimulationCheckpoint(tmp_path / "run", {"a": 1})
     checkpoint.write({"done": 1})
     with pytest.raises(CheckpointError, match="no room left"):
         checkpoint.write({"done": Broken()})

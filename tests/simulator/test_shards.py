@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.shards import assign_groups, split_samples
+from hf_decentral.simulator.shards import get_sample_group_labels, split_samples
 
 
 def with_targets(targets: Tensor, groups: Tensor | None = None) -> Problem:
@@ -19,7 +19,7 @@ def with_targets(targets: Tensor, groups: Tensor | None = None) -> Problem:
 
 def kinds(problem: Problem, workers: int, skew: float | None) -> float:
     """Share of a worker's commonest group, mean over the workers."""
-    shards, groups = split_samples(problem, workers, skew, seed=3), assign_groups(problem).numpy()
+    shards, groups = split_samples(problem, workers, skew, seed=3), get_sample_group_labels(problem).numpy()
     return float(
         np.mean(
             [
@@ -61,10 +61,20 @@ def test_a_large_alpha_has_the_variance_of_its_law():
 
 
 def test_groups_are_classes_or_tenths_of_the_data():
-    assert assign_groups(with_targets(torch.tensor([4, 0, 4]))).tolist() == [4, 0, 4]
-    assert assign_groups(with_targets(torch.tensor([0.5, 2.0, 1.0, -1.0, 7.0]))).tolist() == [2, 6, 4, 0, 8]
-    assert assign_groups(with_targets(torch.zeros(5, 3))).tolist() == [0, 2, 4, 6, 8]
-    assert assign_groups(with_targets(torch.zeros(3), torch.tensor([1, 1, 0]))).tolist() == [1, 1, 0]
+    assert get_sample_group_labels(with_targets(torch.tensor([4, 0, 4]))).tolist() == [4, 0, 4]
+    assert get_sample_group_labels(with_targets(torch.tensor([0.5, 2.0, 1.0, -1.0, 7.0]))).tolist() == [
+        2,
+        6,
+        4,
+        0,
+        8,
+    ]
+    assert get_sample_group_labels(with_targets(torch.zeros(5, 3))).tolist() == [0, 2, 4, 6, 8]
+    assert get_sample_group_labels(with_targets(torch.zeros(3), torch.tensor([1, 1, 0]))).tolist() == [
+        1,
+        1,
+        0,
+    ]
 
 
 def test_a_batch_is_the_workers_own():

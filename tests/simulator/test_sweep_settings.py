@@ -8,7 +8,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import event_rules
 from hf_decentral.simulator.sweep import describe_run, list_combinations, make_file_name
-from hf_decentral.simulator.sweep_settings import SweepSettings, list_event_rules
+from hf_decentral.simulator.sweep_settings import SweepSettings, list_async_rule_names
 
 
 def test_lists_are_read_each_value_once():
@@ -46,7 +46,11 @@ def test_any_timing_flag_creates_a_cluster():
     assert (result.distribution.mean, result.link, result.latency) == (pytest.approx(0.1), "1gbit", 0.0)
     assert result.slow == {3: 2.0, 5: 1.5}
     moving = SweepSettings(deaths="3=100, 5=200", joins="3=300")
-    assert (moving.parse_times("deaths"), moving.parse_times("joins"), moving.build_cluster(8)) == (
+    assert (
+        moving.parse_death_or_join_times("deaths"),
+        moving.parse_death_or_join_times("joins"),
+        moving.build_cluster(8),
+    ) == (
         {3: 100.0, 5: 200.0},
         {3: 300.0},
         None,
@@ -171,7 +175,7 @@ def test_what_a_run_depends_on_gives_it_another_name():
 
 
 def test_every_event_rule_is_accepted_as_averaging():
-    assert list_event_rules() == set(event_rules.TABLE)
+    assert list_async_rule_names() == set(event_rules.TABLE)
     SweepSettings(averaging="server(4)").check()
     with pytest.raises(SettingsError, match=r"server\(0\)"):
         SweepSettings(averaging="server(0)").check()

@@ -173,7 +173,7 @@ def test_the_tokenizer_shows_in_score_and_signature():
     "code", [None, "", "de", "de_DE", "deu_Latn", "fr-FR", "kon_Latn", "German", "jav_Latn"]
 )
 def test_other_languages_take_13a(code):
-    assert metrics.choose_tokenizer(code) == "13a"
+    assert metrics.choose_bleu_tokenizer(code) == "13a"
 
 
 @pytest.mark.parametrize(
@@ -182,19 +182,19 @@ def test_other_languages_take_13a(code):
     + [(code, "ko-mecab", "mecab_ko") for code in ("ko", "ko_KR", "kor_Hang")],
 )
 def test_japanese_and_korean_say_so_where_words_cannot_be_cut(code, cutter, module, caplog, monkeypatch):
-    metrics.choose_tokenizer.cache_clear()
+    metrics.choose_bleu_tokenizer.cache_clear()
     with caplog.at_level(logging.WARNING):
-        result = {metrics.choose_tokenizer(code) for _ in range(2)}
+        result = {metrics.choose_bleu_tokenizer(code) for _ in range(2)}
     if find_spec(module):
         assert result == {cutter} and not caplog.records
     else:
         assert result == {"char"}
         [record] = caplog.records
         assert f"{cutter} is not installed" in record.getMessage() and "'char'" in record.getMessage()
-    metrics.choose_tokenizer.cache_clear()
+    metrics.choose_bleu_tokenizer.cache_clear()
     monkeypatch.setattr(metrics, "find_spec", lambda name: object())
-    assert metrics.choose_tokenizer(code) == cutter
-    metrics.choose_tokenizer.cache_clear()
+    assert metrics.choose_bleu_tokenizer(code) == cutter
+    metrics.choose_bleu_tokenizer.cache_clear()
 
 
 def test_tokenizers_that_are_not_here(tmp_path, monkeypatch):

@@ -59,9 +59,9 @@ def test_every_document_is_packed_once_whole_and_in_order(
     source = made_of(texts)
     if not any(texts):
         with pytest.raises(DataError, match="holds no text"):
-            packing.pack(source, Bytes(), fraction, folder)
+            packing.tokenize_and_cache_corpus(source, Bytes(), fraction, folder)
         return
-    packed = packing.pack(source, Bytes(), fraction, folder)
+    packed = packing.tokenize_and_cache_corpus(source, Bytes(), fraction, folder)
     assert packed.train.dtype == np.uint16
     assert len(packed.train) > 0 and len(packed.valid) > 0
     total = sum(len(text.encode()) + 1 for text in texts if text)
@@ -74,7 +74,7 @@ def test_every_document_is_packed_once_whole_and_in_order(
 
 
 def test_one_document_is_cut_for_validation(tmp_path: Path) -> None:
-    packed = packing.pack(made_of(["x" * 999]), Bytes(), 0.1, str(tmp_path))
+    packed = packing.tokenize_and_cache_corpus(made_of(["x" * 999]), Bytes(), 0.1, str(tmp_path))
     assert (len(packed.train), len(packed.valid)) == (900, 100)
 
 
@@ -84,7 +84,10 @@ def test_two_bytes_as_long_as_they_are_enough(tmp_path: Path, size: int, kind: A
         def __len__(self) -> int:
             return size
 
-    assert packing.pack(made_of(["a", "b"]), Large(), 0.5, str(tmp_path)).train.dtype == kind
+    assert (
+        packing.tokenize_and_cache_corpus(made_of(["a", "b"]), Large(), 0.5, str(tmp_path)).train.dtype
+        == kind
+    )
 
 
 def test_the_cache_is_used_and_a_torn_file_is_made_again(tmp_path: Path) -> None:
@@ -95,13 +98,13 @@ def test_the_cache_is_used_and_a_torn_file_is_made_again(tmp_path: Path) -> None
         return iter([f"text {k}" for k in range(40)][skip:])
 
     source = corpus.Corpus("counted", "counted", read)
-    first = np.array(packing.pack(source, Bytes(), 0.1, str(tmp_path)).train)
+    first = np.array(packing.tokenize_and_cache_corpus(source, Bytes(), 0.1, str(tmp_path)).train)
     seen = len(reads)
-    packing.pack(source, Bytes(), 0.1, str(tmp_path))
+    packing.tokenize_and_cache_corpus(source, Bytes(), 0.1, str(tmp_path))
     assert len(reads) == seen
     (file,) = tmp_path.glob("tokens/*/train.bin")
     file.write_bytes(file.read_bytes()[:-3])
-    again = packing.pack(source, Bytes(), 0.1, str(tmp_path)).train
+    again = packing.tokenize_and_cache_corpus(source, Bytes(), 0.1, str(tmp_path)).train
     assert len(reads) > seen
     np.testing.assert_array_equal(first, again)
 
@@ -112,7 +115,7 @@ def test_an_interrupted_build_leaves_nothing_that_looks_complete(tmp_path: Path)
         raise DataError("the disk went away", "a disk", "mount it")
 
     with pytest.raises(DataError, match="went away"):
-        packing.pack(corpus.Corpus("torn", "torn", torn), Bytes(), 0.1, str(tmp_path))
+        packing.tokenize_and_cache_corpus(corpus.Corpus("torn", "torn", torn), Bytes(), 0.1, str(tmp_path))
     assert [path for path in tmp_path.rglob("*") if path.is_dir() and path.name != "tokens"] == []
 
 
@@ -122,7 +125,7 @@ def _build(folder: str, log: str) -> None:
             file.write("built\n")
         (aside / "done").write_text("yes")
 
-    packing.build_once(Path(folder) / "thing", build, lambda there: (there / "done").exists())
+    packing.build_cache_once(Path(folder) / "thing", build, lambda there: (there / "done").exists())
 
 
 def test_of_many_processes_one_builds(tmp_path: Path) -> None:
@@ -139,7 +142,7 @@ def test_of_many_processes_one_builds(tmp_path: Path) -> None:
 def test_an_unwritable_cache_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(DataError, match=r"cannot be written(.|\n)*--cache_dir"):
-        packing.pack(made_of(["a", "b"]), Bytes(), 0.5, str(tmp_path / "file"))
+        packing.tokenize_and_cache_corpus(made_of(["a", "b"]), Bytes(), 0.5, str(tmp_path / "file"))
 
 
 def test_a_trained_tokenizer_gives_the_text_back_and_is_the_same_each_time(tmp_path: Path) -> None:
@@ -187,7 +190,7 @@ def test_threads_give_the_tokens_of_a_serial_pass_with_progress(tmp_path: Path, 
     source = made_of([f"cat {k} ☃ <|endoftext|>" * (k % 9) for k in range(300)])
     tokenizer = tokenizers.load_tokenizer("bpe:300", source, 0.1, str(tmp_path))
     tokenizer.backend_tokenizer.enable_truncation(4)
-    packed = packing.pack(source, tokenizer, 0.1, str(tmp_path))
+    packed = packing.tokenize_and_cache_corpus(source, tokenizer, 0.1, str(tmp_path))
     serial = packing.tokenize((text for _, text in source.train(0.1)), tokenizer)
     assert packed.train.tolist() == [token for tokens in serial for token in tokens]
     assert f"{len(packed.train) + len(packed.valid):,} tokens" in capsys.readouterr().err
@@ -206,7 +209,7 @@ def test_all_cores_tokenize_at_once(tmp_path: Path, monkeypatch) -> None:
                 barrier.wait()
             return super().__call__(texts)
 
-    packed = packing.pack(made_of(list("abcdef")), Concurrent(), 0.5, str(tmp_path))
+    packed = packing.tokenize_and_cache_corpus(made_of(list("abcdef")), Concurrent(), 0.5, str(tmp_path))
     assert documents_in(packed.train) == list("ace")
 
 
@@ -215,8 +218,8 @@ def test_caches_of_the_earlier_reader_are_not_served(tmp_path: Path, caplog) -> 
     path.write_bytes(text.encode())
     released = f"{path.resolve()} text {[('.', path.stat().st_size, path.stat().st_mtime_ns)]}"
     misread = corpus.Corpus("a", released, lambda skip: iter([text]))
-    assert 13 in packing.pack(misread, Bytes(), 0.05, cache).train
-    assert 13 not in packing.pack(corpus.resolve(str(path)), Bytes(), 0.05, cache).train
+    assert 13 in packing.tokenize_and_cache_corpus(misread, Bytes(), 0.05, cache).train
+    assert 13 not in packing.tokenize_and_cache_corpus(corpus.resolve(str(path)), Bytes(), 0.05, cache).train
     earlier = tokenizers.load_tokenizer("bpe:300", misread, 0.05, cache)
     assert load_text(str(path), "bpe:300", cache_dir=cache).tokenizer.get_vocab() != earlier.get_vocab()
     assert f"--tokenizer {earlier.name_or_path}" in caplog.text

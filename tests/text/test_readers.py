@@ -13,7 +13,7 @@ import pytest
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, delimited, parallel, readers
-from hf_decentral.text.columns import Columns
+from hf_decentral.text.columns import ColumnSelection
 
 PAIRS = [
     ['"Come in, he said.', "Komm herein, sagte er."],
@@ -33,7 +33,9 @@ def read(tmp_path):
     def run(name, content, columns=("en", "de"), warning=None):
         (tmp_path / name).write_bytes(content.encode() if isinstance(content, str) else content)
         warnings = []
-        rows = list(readers.read_rows(tmp_path / name, Columns(columns, languages=True), warnings.append))
+        rows = list(
+            readers.read_rows(tmp_path / name, ColumnSelection(columns, languages=True), warnings.append)
+        )
         assert len(warnings) == bool(warning) and all(warning in text for text in warnings), warnings
         return rows
 
@@ -159,10 +161,10 @@ def test_an_endless_line_is_refused_before_it_is_read(tmp_path, monkeypatch, nam
         list(
             parallel.read_pairs(path, path)
             if ".en" in name
-            else readers.read_rows(path, Columns(("en", "de")))
+            else readers.read_rows(path, ColumnSelection(("en", "de")))
         )
 
 
 def test_a_line_at_the_limit_is_whole(tmp_path):
     (tmp_path / "a").write_text("abc\ndefg")
-    assert list(decoding.read_whole_lines(tmp_path / "a", 4)) == [(1, "abc\n"), (2, "defg")]
+    assert list(decoding.read_lines_with_length_limit(tmp_path / "a", 4)) == [(1, "abc\n"), (2, "defg")]
