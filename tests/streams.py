@@ -212,7 +212,7 @@ def stand_in_gpu():
         patch.setattr(torch.Tensor, "is_cuda", property(lambda _: _called_by_us()))
         patch.setattr(torch.Tensor, "is_cpu", property(lambda _: not _called_by_us()))
         patch.setattr(torch.Tensor, "record_stream", lambda *args: gpu.record_stream(*args))
-        patch.setattr(all_reduce, "make_future", lambda _: torch.futures.Future())
+        patch.setattr(all_reduce, "make_gradient_future", lambda _: torch.futures.Future())
         patch.setattr(background, "_get_stream", cache(background._get_stream.__wrapped__))
         patch.setattr(exchange, "time", SimpleNamespace(perf_counter=lambda: 0.0))  # queueing takes no time
         with gpu:

@@ -32,10 +32,10 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.codecs.tiles import Chunk, Shapes, choose_chunk_size
 from hf_decentral.engine.checks import check_parameters
 from hf_decentral.engine.parameters import to_local
-from hf_decentral.engine.reduction import Reduction, get_bits
+from hf_decentral.engine.reduction import Reduction, get_bits_per_element
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range
 from hf_decentral.topology.base import Hosts
-from hf_decentral.transport.collectives import Pipeline
+from hf_decentral.transport.collectives import CollectivePipeline
 from hf_decentral.transport.layout import ShardLayout
 
 if TYPE_CHECKING:
@@ -49,18 +49,18 @@ MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, 
 
 
 def suggest_bucket_mb(model: nn.Module) -> float:
-    """Return a ``bucket_cap_mb`` small enough for DDP to deliver each chunk's gradients early.
+    """Return a ``bucket_cap_mb`` for DDP that lets quantized gradients be sent early in the backward pass.
 
     It changes when a chunk is sent, never the result.
     """
-    return choose_chunk_size(_count_trainable(model)) / 2**20  # a quarter of a chunk in float32
+    return choose_chunk_size(_count_trainable_elements(model)) / 2**20  # a quarter of a chunk in float32
 
 
-def _count_trainable(model: nn.Module) -> int:
+def _count_trainable_elements(model: nn.Module) -> int:
     return sum(to_local(p).numel() for p in model.parameters() if p.requires_grad)
 
 
-def make_future(gradients: Tensor) -> torch.futures.Future[Tensor]:
+def make_gradient_future(gradients: Tensor) -> torch.futures.Future[Tensor]:
     """Return an empty future for a communication hook's result, on the device of the gradients."""
     return torch.futures.Future(devices=[gradients.device] if gradients.is_cuda else None)
 
@@ -70,9 +70,9 @@ class QuantizedAllReduce:
 
     Communication in one backward pass:
 
-    1. DDP passes each full bucket to :meth:`reduce`; FSDP2 passes a module's shards to ``_reduce_shard``.
+    1. DDP passes each bucket to :meth:`reduce`; FSDP2 a module's shards to ``_reduce_fsdp_gradients``.
     2. The gradients are split into fixed chunks. When a chunk is complete, ``Reduction.steps`` for it is
-       submitted to the ``Pipeline``, and backward continues.
+       submitted to the ``CollectivePipeline``, and backward continues.
     3. Each chunk takes two all-to-alls between hosts, and two more inside hosts of several workers; see
        ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
     4. DDP's last bucket, or each module under FSDP2, waits for all chunks. The means are written in place.
@@ -96,17 +96,17 @@ class QuantizedAllReduce:
         timeout: timedelta | None = None,
         mesh: DeviceMesh | None = None,
     ) -> None:
-        self._bits = get_bits(code)
+        self._bits = get_bits_per_element(code)
         layout = ShardLayout.from_mesh(mesh)
         _check_hosts(hosts, len(layout.workers))
         self._shard_group = next(worker for worker in layout.workers if dist.get_rank() in worker)
-        self._pipeline = Pipeline.open(layout, hosts, timeout)
+        self._pipeline = CollectivePipeline.open(layout, hosts, timeout)
         self._closed = False
         self._workers, self._numel, self._bytes_offset = len(layout.workers), 0, 0
         self._shapes: Shapes = {}
         self._names: dict[int, str] = {}  # by the id of a parameter, or under FSDP2 of a module
         self._reductions: dict[str, Reduction] = {}  # by FSDP2's module; DDP has one, named ""
-        self._idle_residuals: dict[str, Tensor] = {}  # residuals of parameters outside all reductions
+        self._stored_residuals: dict[str, Tensor] = {}  # residuals of parameters outside all reductions
         self._accumulated: dict[str, Tensor] = {}  # gradients that FSDP2 was told not to reduce yet
         self._deferred: dict[str, set[str]] = {}  # their names, by module
         # State of the current backward pass:
@@ -124,14 +124,14 @@ class QuantizedAllReduce:
     def sent_bytes(self, count: int) -> None:
         self._bytes_offset = self._pipeline.sent_bytes - count
 
-    def bytes_to(self, workers: Collection[int]) -> float:
-        """Return the bytes that this process has sent to these workers."""
+    def count_bytes_sent_to(self, workers: Collection[int]) -> float:
+        """Return the gradient bytes that this process has sent to the given workers."""
         partners = self._pipeline.partners
         return self._pipeline.sent_bytes * sum(k in workers for k in partners) / max(1, len(partners))
 
     @property
     def waited_seconds(self) -> float:
-        """Seconds that backward has waited for the mean."""
+        """Seconds that the backward passes have waited for averaged gradients."""
         return self._pipeline.waited_seconds
 
     def attach(self, model: nn.Module) -> None:
@@ -145,7 +145,8 @@ class QuantizedAllReduce:
 
         Raises:
             RuntimeError: the model already has a communication hook.
-            ParameterError: the model is neither, or is sharded across workers; see also :meth:`follow`.
+            ParameterError: the model is neither, or is sharded across workers; see also
+                :meth:`follow`.
         """
         model = getattr(model, "_orig_mod", model)  # unwrap torch.compile
         if isinstance(model, DistributedDataParallel):
@@ -169,13 +170,14 @@ class QuantizedAllReduce:
             self._pipeline.broadcast_(first)
             own.copy_(first)
         self._pipeline.connect(first)
-        self._numel = _count_trainable(model)
+        self._numel = _count_trainable_elements(model)
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
         for name, module in groups:
-            cast("FSDPModule", module).set_all_reduce_hook(partial(self._reduce_shard, name))
+            cast("FSDPModule", module).set_all_reduce_hook(partial(self._reduce_fsdp_gradients, name))
 
     def follow(self, model: DistributedDataParallel) -> None:
-        """Prepare to reduce a DDP model's gradients, for a caller that passes its buckets to :meth:`reduce`.
+        """Prepare to average a DDP model's gradients without registering a communication hook; the caller's
+        own hook must pass each bucket to :meth:`reduce`.
 
         Raises:
             ParameterError: a layer has sparse gradients, or DDP may leave out buckets or workers.
@@ -203,24 +205,27 @@ class QuantizedAllReduce:
         model.bucket_bytes_cap = max(model.bucket_bytes_cap, _SMALLEST_COMPILED_BUCKET)
         named = list(model.module.named_parameters())[::-1]
         self._names = {id(p): name for name, p in named}
-        self._shapes = {name: _get_memory_shape(p) for name, p in named}
-        self._numel = _count_trainable(model.module)
+        self._shapes = {name: _get_shape_in_memory_order(p) for name, p in named}
+        self._numel = _count_trainable_elements(model.module)
         reduced = {name: p for name, p in named if p.requires_grad and name not in model.parameters_to_ignore}
         like = next(iter(reduced.values()), named[0][1])
         self._pipeline.connect(like)
         self._build_reduction("", {name: self._shapes[name] for name in reduced}, like.device)
 
     def compile(self) -> bool:
-        """Compile the quantizer for an attached DDP model, however small; return whether that worked."""
+        """Compile the quantizers of the attached DDP model, even if the model is too small for automatic
+        compilation; return whether compiling succeeded.
+        """
         return self._reductions[""].compile_quantizers()
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Return the quantization residuals of this process, flat, by the names of the parameters.
+        """Return this process's quantization residuals (the rounding errors that are added to the next
+        gradients), as flat tensors by parameter name.
 
         Each process has its own: a checkpoint must keep all of them, though their names are the same.
         """
         state = {name: r for held in self._reductions.values() for name, r in held.copy_residuals().items()}
-        for name, rest in (*self._idle_residuals.items(), *self._accumulated.items()):
+        for name, rest in (*self._stored_residuals.items(), *self._accumulated.items()):
             state[name] = state[name] + rest.to(state[name]) if name in state else rest.clone()
         return state
 
@@ -232,49 +237,51 @@ class QuantizedAllReduce:
         """
         rest = dict(state)
         for reduction in self._reductions.values():
-            rest = reduction.load(rest)
-        self._idle_residuals, self._accumulated, self._deferred = rest, {}, {}
+            rest = reduction.load_residuals(rest)
+        self._stored_residuals, self._accumulated, self._deferred = rest, {}, {}
 
     def close(self) -> None:
         """Free the residuals, threads and process groups. Collective; the attached model cannot train
         afterwards."""
         if not self._closed:
             self._closed = True
-            self._reductions, self._idle_residuals, self._accumulated = {}, {}, {}
+            self._reductions, self._stored_residuals, self._accumulated = {}, {}, {}
             self._pipeline.close()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state of a closed copy. DDP pickles its hooks, but a copied DDP does not use them."""
+        """Pickle this object as a closed one: DDP pickles its hooks, but a copied DDP does not use them."""
         return {"_closed": True}
 
     def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:
-        """Start averaging a DDP bucket, and return a future that completes with the step's last bucket."""
-        self._check_open()
+        """Start averaging a DDP gradient bucket over the workers, and return a future for the result. All
+        futures of a backward pass complete when its last bucket is reduced.
+        """
+        self._check_not_closed()
         reduction, buffer = self._reductions[""], bucket.buffer()
         if bucket.index() == 0:
             self._gradients, self._unsent, self._buckets = {}, reduction.chunks, []
         names = [self._names[id(p)] for p in bucket.parameters()]
         sizes = {name: math.prod(self._shapes[name]) for name in names}
-        gradients = _split_by_name(buffer, sizes)
+        gradients = _split_by_parameter(buffer, sizes)
         for name, parameter in zip(names, bucket.parameters(), strict=True):
             reduction.warn_if_masked(name, parameter, gradients[name])
-        self._gradients.update(self._add_leftovers(gradients))
+        self._gradients.update(self._add_unsent_gradients(gradients))
         chunks, self._unsent = self._unsent, []
         for chunk in chunks:
             if all(part.name in self._gradients for part in reversed(chunk.parts)):
                 self._pipeline.submit(reduction.steps(chunk, self._gradients), buffer)
             else:
                 self._unsent.append(chunk)
-        future = make_future(buffer)
+        future = make_gradient_future(buffer)
         self._buckets.append((future, buffer))
         if bucket.is_last():
-            self._end_step(buffer)
+            self._finish_ddp_backward(buffer)
             for waiting, result in self._buckets:
                 waiting.set_result(result)
             self._gradients, self._buckets = {}, []
         return future
 
-    def _end_step(self, like: Tensor) -> None:
+    def _finish_ddp_backward(self, like: Tensor) -> None:
         # Wait inside the hook, since an error in a future would reach the user as a failed cast.
         self._pipeline.wait()
         self._reductions[""].end_step(self._reductions[""].checksum)
@@ -285,23 +292,23 @@ class QuantizedAllReduce:
             )
             for chunk in self._reductions[""].chunks:
                 self._pipeline.submit(self._reductions[""].steps(chunk, self._gradients), like)
-            self._end_step(like)
+            self._finish_ddp_backward(like)
 
-    def _reduce_shard(self, module: str, buffer: Tensor) -> None:
+    def _reduce_fsdp_gradients(self, module: str, buffer: Tensor) -> None:
         """Average one module's gradient shards; FSDP2 calls this after summing them inside the worker.
 
         FSDP2 then divides, casts and accumulates the buffer. So on CPUs backward waits for the other workers
         after each module; on GPUs only the calling stream waits.
         """
-        self._check_open()
+        self._check_not_closed()
         if buffer.is_cuda:  # FSDP2 frees it after casting, on a stream that does not wait for the reduction
             buffer.record_stream(torch.cuda.current_stream())
-        shapes, reduces = _inspect_fsdp_buffer(sys._getframe(1), self._names)
+        shapes, reduces = _read_fsdp_gradient_shapes(sys._getframe(1), self._names)
         sizes = {name: math.prod(shape) for name, shape in shapes.items()}
-        gradients = _split_by_name(buffer, sizes)
+        gradients = _split_by_parameter(buffer, sizes)
         # Checkpoints of the second format have one residual for the whole buffer.
-        if (former := self._idle_residuals.pop(f"{module}:{len(buffer)}", None)) is not None:
-            self._idle_residuals.update(_split_by_name(former, sizes))
+        if (former := self._stored_residuals.pop(f"{module}:{len(buffer)}", None)) is not None:
+            self._stored_residuals.update(_split_by_parameter(former, sizes))
         if not reduces:  # set_requires_all_reduce(False)
             for name, gradient in gradients.items():
                 self._accumulated[name] = gradient.float() + self._accumulated.get(name, 0.0)
@@ -316,15 +323,17 @@ class QuantizedAllReduce:
             )
         if module not in self._reductions or self._reductions[module].sizes != sizes:
             self._build_reduction(module, shapes, buffer.device)
-        reduction, gradients = self._reductions[module], self._add_leftovers(gradients)
+        reduction, gradients = self._reductions[module], self._add_unsent_gradients(gradients)
         for chunk in reduction.chunks:
             self._pipeline.submit(reduction.steps(chunk, gradients), buffer)
         self._pipeline.wait()
         self._step_ended = False
-        Variable._execution_engine.queue_callback(self._end_sharded_step)
+        Variable._execution_engine.queue_callback(self._finish_fsdp_backward)
 
-    def _end_sharded_step(self) -> None:
-        """Share the checksums among a worker's shards, so that any overflow resets all residuals."""
+    def _finish_fsdp_backward(self) -> None:
+        """Finish a backward pass under FSDP2: if any process of this worker saw a gradient overflow, reset
+        the quantization residuals on all of them.
+        """
         if not self._step_ended:
             self._step_ended = True
             own = torch.stack([reduction.checksum for reduction in self._reductions.values()]).sum(0)
@@ -333,27 +342,31 @@ class QuantizedAllReduce:
                 reduction.end_step(checksums)
 
     def _build_reduction(self, module: str, shapes: Shapes, device: torch.device) -> None:
-        """Create the reduction for the parameters that have gradients; the others keep their residuals."""
+        """Create the :class:`Reduction` that averages a module's gradients of the given shapes, replacing any
+        earlier one. The quantization residuals of parameters that it leaves out are kept for later.
+        """
         if module in self._reductions:
             for name, residual in self._reductions.pop(module).copy_residuals().items():
-                self._idle_residuals[name] = residual + self._idle_residuals.get(name, torch.zeros(())).to(
-                    residual
-                )
+                self._stored_residuals[name] = residual + self._stored_residuals.get(
+                    name, torch.zeros(())
+                ).to(residual)
         reduction = Reduction(shapes, self._bits, self._pipeline.position, device, self._numel)
         if self._numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda"):
             reduction.compile_quantizers()
-        if shapes.keys() & self._idle_residuals.keys():
-            self._idle_residuals = reduction.load(self._idle_residuals)
+        if shapes.keys() & self._stored_residuals.keys():
+            self._stored_residuals = reduction.load_residuals(self._stored_residuals)
         self._reductions[module] = reduction
 
-    def _add_leftovers(self, gradients: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Add the idle residuals and accumulated gradients of these parameters to their gradients."""
-        for kept in (self._idle_residuals, self._accumulated):
+    def _add_unsent_gradients(self, gradients: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Add to each gradient, in place, what earlier backward passes left unsent for its parameter: a
+        stored quantization residual, or gradients accumulated without All-Reduce.
+        """
+        for kept in (self._stored_residuals, self._accumulated):
             for name in gradients.keys() & kept.keys():
                 gradients[name].add_(kept.pop(name).to(gradients[name].device))
         return gradients
 
-    def _check_open(self) -> None:
+    def _check_not_closed(self) -> None:
         if self._closed:
             raise ParameterError(
                 "backward reached a QuantizedAllReduce that was closed or copied",
@@ -378,18 +391,21 @@ def comm_hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP refuses ann
     return state.reduce(bucket)
 
 
-def _split_by_name(buffer: Tensor, sizes: Mapping[str, int]) -> dict[str, Tensor]:
+def _split_by_parameter(buffer: Tensor, sizes: Mapping[str, int]) -> dict[str, Tensor]:
     return dict(zip(sizes, torch.split(buffer, list(sizes.values())), strict=True))
 
 
-def _get_memory_shape(parameter: Tensor) -> list[int]:
-    """Return a parameter's shape in memory order, which its gradient has in DDP's bucket (channels-last)."""
+def _get_shape_in_memory_order(parameter: Tensor) -> list[int]:
+    """Return a parameter's shape with the axes in memory order (as for channels-last), which is how DDP's
+    bucket stores its gradient.
+    """
     *leading, last = [parameter.shape[axis] for axis in parameter.dim_order()] or [1]
     return [*leading, 2 * last if parameter.is_complex() else last]
 
 
-def _inspect_fsdp_buffer(caller: FrameType, prefixes: Mapping[int, str]) -> tuple[Shapes, bool]:
-    """Return the shards in the buffer that FSDP2 passes to its hook, and whether to reduce them now.
+def _read_fsdp_gradient_shapes(caller: FrameType, prefixes: Mapping[int, str]) -> tuple[Shapes, bool]:
+    """Return the names and shapes of the gradient shards in the buffer that FSDP2 passes to its all-reduce
+    hook, and whether FSDP2 wants them all-reduced in this backward pass.
 
     The buffer leaves out parameters without a gradient. FSDP2 does not tell the hook which, so they are read
     from the arguments of the function that calls it.

@@ -14,9 +14,14 @@ from torch.optim import Optimizer
 from hf_decentral.averaging.rules import find_unused_rules, is_worker_local
 from hf_decentral.engine.checks import check_parameters, check_sharded_model
 from hf_decentral.engine.handle import Gossip
-from hf_decentral.engine.handshake import SettingRows, build_on_all_ranks, describe_parameters, make_equal
+from hf_decentral.engine.handshake import (
+    SettingRows,
+    broadcast_from_first_worker,
+    build_on_all_ranks,
+    describe_parameters,
+)
 from hf_decentral.engine.hooks import install_hooks
-from hf_decentral.engine.parameters import find_fsdp_modules, get_params, get_trainable, reshard
+from hf_decentral.engine.parameters import find_fsdp_modules, get_params, get_trainable_params, reshard
 from hf_decentral.engine.plan import Order, Plan, make_plan
 from hf_decentral.engine.registry import HANDLE, find_handle, list_handles
 from hf_decentral.engine.step import assign_rules
@@ -72,21 +77,22 @@ def decentralize(
         SettingsError, TopologyError, ParameterError: an argument is wrong, or the optimizer cannot be used.
         MismatchError, LaunchError: the workers disagree (all raise it), or have no process group.
     """
-    _check_arguments(optimizer, comm_timeout)
+    _check_optimizer_and_timeout(optimizer, comm_timeout)
     transport = transport or _open_default_transport(comm_timeout, mesh)
 
     def build() -> Gossip:  # a failure on one worker is raised on all
         found = hosts or find_hosts(transport)
         plan = make_plan(topology, order, averaging, transport.workers, found, bucket_mb, delay)
-        return _create_handle(optimizer, model, transport, plan)
+        return _create_gossip_handle(optimizer, model, transport, plan)
 
-    handle = build_on_all_ranks(transport, build, lambda handle: _describe_settings(handle, model))
-    _activate_handle(handle, model, guard)
+    handle = build_on_all_ranks(transport, build, lambda handle: _list_settings_to_compare(handle, model))
+    _attach_gossip_to_optimizer(handle, model, guard)
     return optimizer
 
 
 def gossip(optimizer: Any) -> Gossip:
-    """Return the handle of a decentralized optimizer, also through a wrapper that keeps it as ``.optimizer``.
+    """Return the :class:`Gossip` handle that controls a decentralized optimizer's averaging. Wrappers that
+    keep the optimizer as ``.optimizer`` are accepted too.
 
     Raises:
         ParameterError: the optimizer does not gossip.
@@ -134,7 +140,7 @@ def replan(
     def build() -> Plan:
         how = old.order.value, averaging or old.averaging, transport.workers, found, old.bucket_mb, old.delay
         plan = make_plan(topology, *how)
-        _check_rules(plan, old)
+        _check_same_rule_patterns(plan, old)
         plan.check_optimizer(handle.optimizer)
         if average:
             handle.combine()
@@ -150,8 +156,10 @@ def replan(
     return handle
 
 
-def _check_rules(plan: Plan, old: Plan) -> None:
-    """Check that a new plan has the same rule patterns, since the parameters are already marked."""
+def _check_same_rule_patterns(plan: Plan, old: Plan) -> None:
+    """Check that a new gossip plan applies its per-parameter averaging rules to the same name patterns as the
+    old plan, since the parameters are already assigned to those rules.
+    """
     if [rule.tag for rule in plan.rules] != [rule.tag for rule in old.rules]:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given in the place of {old.averaging!r}",
@@ -164,8 +172,8 @@ restore_plan = partial(replan, average=False)
 """Change the plan without averaging, before a checkpoint is loaded."""
 
 
-def _check_arguments(optimizer: object, comm_timeout: float) -> None:
-    """Check what each worker can check alone, before any collective call."""
+def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None:
+    """Check that the optimizer can be decentralized and the timeout is positive, without communicating."""
     if not isinstance(optimizer, Optimizer) or not getattr(type(optimizer).step, "hooked", False):
         raise ParameterError(
             f"a {type(optimizer).__name__} was given",
@@ -206,7 +214,9 @@ def _open_default_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Tra
     return Memory(1)
 
 
-def _create_handle(optimizer: Optimizer, model: nn.Module | None, transport: Transport, plan: Plan) -> Gossip:
+def _create_gossip_handle(
+    optimizer: Optimizer, model: nn.Module | None, transport: Transport, plan: Plan
+) -> Gossip:
     if plan.order is Order.CTA and model is None:
         raise ParameterError(
             f"order={plan.order.value!r} was chosen without a model",
@@ -244,22 +254,24 @@ def _create_handle(optimizer: Optimizer, model: nn.Module | None, transport: Tra
     return Gossip(optimizer, describe, transport, plan)
 
 
-def _describe_settings(handle: Gossip, model: nn.Module | None) -> SettingRows:
+def _list_settings_to_compare(handle: Gossip, model: nn.Module | None) -> SettingRows:
     optimizer = handle.optimizer
     return (
         *handle.plan.rows,
         ("the optimizer", repr(type(optimizer).__name__)),
-        *describe_parameters(get_trainable(optimizer), handle.describe_parameter),
+        *describe_parameters(get_trainable_params(optimizer), handle.describe_parameter),
         *(
             (f"the shape of {name!r}", f"{list(t.shape)} of {t.dtype}")
-            for name, t in _find_unexchanged(optimizer, model).items()
+            for name, t in _find_frozen_params_and_buffers(optimizer, model).items()
         ),
     )
 
 
-def _find_unexchanged(optimizer: Optimizer, model: nn.Module | None) -> dict[str, Tensor]:
-    """Return the frozen parameters and buffers by name; they are broadcast once and never exchanged."""
-    trained = {id(p) for p in get_trainable(optimizer)}
+def _find_frozen_params_and_buffers(optimizer: Optimizer, model: nn.Module | None) -> dict[str, Tensor]:
+    """Return the frozen parameters and buffers by name; they are broadcast once at the start, and never
+    averaged by gossip.
+    """
+    trained = {id(p) for p in get_trainable_params(optimizer)}
     frozen = [p for p in get_params(optimizer) if id(p) not in trained]
     named = {f"frozen parameter {k}": p for k, p in enumerate(frozen)}
     if model is not None:
@@ -269,16 +281,20 @@ def _find_unexchanged(optimizer: Optimizer, model: nn.Module | None) -> dict[str
     return {n: t for n, t in named.items() if not is_worker_local(t)}
 
 
-def _activate_handle(handle: Gossip, model: nn.Module | None, guard: bool | None) -> None:
-    """Make the workers' weights equal, and attach the handle and its hooks to the optimizer. Collective."""
-    _synchronize_start(handle, model)
+def _attach_gossip_to_optimizer(handle: Gossip, model: nn.Module | None, guard: bool | None) -> None:
+    """Start gossip for an optimizer: make the workers' weights equal, then attach the :class:`Gossip` handle
+    and its step hooks. Collective.
+    """
+    _synchronize_initial_weights(handle, model)
     setattr(handle.optimizer, HANDLE, handle)
     install_hooks(handle, model, guard)
 
 
 @torch.no_grad()
-def _synchronize_start(handle: Gossip, model: nn.Module | None) -> None:
-    """Open the topology's groups, retire older handles of these parameters, and broadcast worker 0's."""
+def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> None:
+    """Prepare the workers for gossip: open the topology's process groups, stop older optimizers from
+    exchanging the same parameters, and broadcast worker 0's weights.
+    """
     _prepare_topology(handle.transport, handle.topology)
     optimizer = handle.optimizer
     params = get_params(optimizer)
@@ -290,7 +306,9 @@ def _synchronize_start(handle: Gossip, model: nn.Module | None) -> None:
                 other.average_parameters(model)  # keep what all have learned, not only worker 0
             other.retire()
     if handle.workers > 1:
-        make_equal(handle.transport, get_trainable(optimizer))
+        broadcast_from_first_worker(handle.transport, get_trainable_params(optimizer))
         handle.mark_synchronized(params)
         if len(handle.transport.local) == 1:
-            make_equal(handle.transport, list(_find_unexchanged(optimizer, model).values()))
+            broadcast_from_first_worker(
+                handle.transport, list(_find_frozen_params_and_buffers(optimizer, model).values())
+            )

@@ -26,11 +26,12 @@ Land = Callable[[Tensor, Tensor, State], None]
 
 
 class Transfer:
-    """One exchange of a bucket, used like a future: it runs an averaging method's generator over a transport.
+    """An asynchronous exchange of one parameter bucket with the neighbours, used like a future. It sends what
+    the averaging method's generator yields, and passes the replies back to the generator.
 
     Args:
         exchange: the generator, not yet started.
-        x: the values to average, ``[W, P]``. They are only read until :meth:`result` overwrites them.
+        x: the values to average, ``[local workers, elements]``; only read until :meth:`result`.
         step: the step whose round this is.
         index: the bucket's index.
         background: run the generator on a thread or side stream, overlapped with compute.
@@ -56,20 +57,20 @@ class Transfer:
             self.release()
 
     def release(self) -> None:
-        """Start sending, if the transfer is still held."""
+        """Start sending the bucket, if the transfer was created with ``held=True`` and has not started."""
         if not self.held:
             return
         self.held = False
         with torch.inference_mode(False), torch.no_grad():
             if not self._background:
-                self._pending = self._send(cast("Send", next(self._exchange)))
+                self._pending = self._start_send(cast("Send", next(self._exchange)))
             elif isinstance(self._transport, Processes):
-                self._join = self._transport.run_in_background(self._run_until_joined, like=self._x)
+                self._join = self._transport.run_in_background(self._run_background_sends, like=self._x)
             else:
-                self._join = self._transport.run_in_background(self._run_until_joined)
+                self._join = self._transport.run_in_background(self._run_background_sends)
 
     def wait(self) -> None:
-        """Wait until no message is in flight; ``x`` stays unchanged."""
+        """Wait until the bucket's messages are sent and received, without writing the average yet."""
         self.release()
         if self._join is not None:
             self._join()
@@ -77,7 +78,9 @@ class Transfer:
             self._pending.settle()
 
     def result(self) -> Tensor:
-        """Wait, run the method to its end, and return ``x``, which then holds the average."""
+        """Wait for the exchange, let the averaging method finish, and return the flat bucket tensor, which
+        now holds the average.
+        """
         self.wait()
         received = None if self._pending is None else self._pending.result()
         while True:
@@ -86,21 +89,23 @@ class Transfer:
             except StopIteration as end:
                 average: Tensor = end.value
                 return self._x if average is self._x else self._x.copy_(average)
-            received = self._send(cast("Send", request)).result()
+            received = self._start_send(cast("Send", request)).result()
 
-    def _send(self, request: Send) -> Pending:
+    def _start_send(self, request: Send) -> Pending:
         with record_function("hf_decentral: begin"):
             return self._transport.start(request, self.step, self._index)
 
-    def _run_until_joined(self) -> None:
-        """Run the method until it yields ``Joined``, after which it may write to ``x``."""
+    def _run_background_sends(self) -> None:
+        """Run the averaging method's background part: send its requests until it yields ``Joined``, the
+        marker after which it may write to the bucket and so must run in the training thread.
+        """
         received = None
         while isinstance(request := self._exchange.send(received), Send):
-            received = self._send(request).result()
+            received = self._start_send(request).result()
 
 
 class Bucket:
-    """A group of parameters, and the flat copy of them that is sent.
+    """A group of parameters that are sent to the neighbours together, and the flat copy of them that is sent.
 
     The parameters remain the user's own tensors. The copy is filled when an exchange starts, and holds the
     average when it ends. The parameters then change by ``average - sent``, which preserves anything written
@@ -114,7 +119,7 @@ class Bucket:
     Attributes:
         copies: how many processes of this worker hold the same values.
         rule: the number of the parameters' averaging rule; 0 is the default method.
-        x: the copy, ``[W, P]``. It must not be written while it is in flight.
+        x: the flat copy, ``[local workers, elements]``. It must not be written while it is in flight.
         layout: each parameter's offset in a row of ``x``, and its shape without the worker axis.
         transfer: the exchange in flight, or None.
     """
@@ -138,13 +143,13 @@ class Bucket:
             for p, shape in zip(params, shapes, strict=True)
         ]
         self.x = params[0].detach().new_zeros(rows, total)
-        self._views = [view for _, view in self.iterate_views(self.x)]
+        self._views = [view for _, view in self.iterate_param_views(self.x)]
         self._has_infinities = not all(bool(p.isfinite().all()) for p in params)
         self.transfer: Transfer | None = None
 
     @property
     def in_flight_step(self) -> int | None:
-        """The step of the round in flight; None if there is none."""
+        """The step of this bucket's exchange that has started but is not applied yet, or None."""
         return None if self.transfer is None else self.transfer.step
 
     @property
@@ -152,8 +157,10 @@ class Bucket:
         """The local shards of the parameters, with tied ones listed once."""
         return [to_local(same[0]) for same in self.tied]
 
-    def iterate_views(self, x: Tensor) -> Iterator[tuple[list[Tensor], Tensor]]:
-        """Yield each list of tied parameters with its view into a flat tensor ``x [K, P]``."""
+    def iterate_param_views(self, x: Tensor) -> Iterator[tuple[list[Tensor], Tensor]]:
+        """Yield each parameter, as the list of tensors tied to it, with its view into ``x``, a flat ``[rows,
+        elements]`` tensor that is laid out like this bucket.
+        """
         for same, (offset, shape), stride in zip(self.tied, self.layout, self._strides, strict=True):
             if self._stack:
                 yield same, x.as_strided((len(x), *shape), (x.shape[1], *stride), offset)
@@ -162,27 +169,27 @@ class Bucket:
 
     @torch.no_grad()
     def copy_from_params(self) -> None:
-        """Copy the parameters into ``x``."""
+        """Copy the current parameters into the bucket's flat send buffer."""
         torch._foreach_copy_(self._views, self._params)
 
     @torch.no_grad()
     def values(self) -> Tensor:
-        """Return a new flat copy of the current parameters, ``[W, P]``."""
+        """Return a new flat copy of the current parameters, ``[local workers, elements]``."""
         x = torch.zeros_like(self.x)
-        torch._foreach_copy_([view for _, view in self.iterate_views(x)], self._params)
+        torch._foreach_copy_([view for _, view in self.iterate_param_views(x)], self._params)
         return x
 
     @torch.no_grad()
     def copy_to_params(self, x: Tensor) -> None:
-        """Copy a flat tensor ``x [W, P]`` into the parameters."""
-        torch._foreach_copy_(self._params, [view for _, view in self.iterate_views(x)])
+        """Overwrite the parameters with the values of a flat tensor, ``[local workers, elements]``."""
+        torch._foreach_copy_(self._params, [view for _, view in self.iterate_param_views(x)])
 
-    def is_modified(self) -> bool:
+    def params_changed_since_send(self) -> bool:
         """Return whether the parameters have changed since they were sent."""
         return not all(torch.equal(p, view) for p, view in zip(self._params, self._views, strict=True))
 
     def apply(self, transfer: Transfer, state: State, land: Land | None = None) -> None:
-        """Write the result of a transfer of ``x`` into the parameters.
+        """Wait for this bucket's exchange, and update the parameters with the resulting average.
 
         Args:
             state: the averaging method's state for this bucket.
@@ -192,7 +199,7 @@ class Bucket:
         try:
             with record_function("hf_decentral: combine"):
                 if land is None:
-                    self._add_difference(transfer)
+                    self._add_averaging_update(transfer)
                 else:
                     average, current = transfer.result(), self.values()
                     land(current, average, state)
@@ -202,8 +209,10 @@ class Bucket:
             raise
         self.transfer = None
 
-    def _add_difference(self, transfer: Transfer) -> None:
-        """Set ``p = (p - sent) + average``, which is exactly the average if ``p`` is unchanged."""
+    def _add_averaging_update(self, transfer: Transfer) -> None:
+        """Add the change that averaging made to the sent copy to each parameter: ``p = (p - sent) +
+        average``. A parameter that is unchanged since sending becomes exactly the average.
+        """
         params = self._params
         pairs = list(zip(params, self._views, strict=True)) if self._has_infinities else []
         unchanged = [p == view for p, view in pairs]
@@ -255,7 +264,8 @@ class Buckets(list[Bucket]):
 def split_into_buckets(
     params: Sequence[Tensor], workers: int, megabytes: float, shard_count: int = 1
 ) -> list[list[list[Tensor]]]:
-    """Return the parameters of each bucket, as lists of those that share memory.
+    """Split parameters into buckets of about the given size; return each bucket as a list of groups of tied
+    parameters (those that share memory).
 
     Args:
         workers: how many workers this process holds.

@@ -21,13 +21,13 @@ Describe = Callable[[Tensor], str]
 
 
 def check_parameters(
-    params: Sequence[Tensor], stack: int, name: Describe, shard_group: Sequence[int]
+    params: Sequence[Tensor], stacked_workers: int, get_name: Describe, shard_group: Sequence[int]
 ) -> None:
-    """Check that every parameter can be exchanged.
+    """Check that every parameter is a dense, initialized tensor that can be sent to other workers.
 
     Args:
-        stack: size of the parameters' leading worker axis; 0 if a process holds one worker.
-        name: returns a parameter's name for error messages.
+        stacked_workers: size of the parameters' leading worker axis; 0 if a process holds one worker.
+        get_name: returns a parameter's name for error messages.
         shard_group: the ranks over which a parameter may be sharded.
 
     Raises:
@@ -36,30 +36,33 @@ def check_parameters(
     for p in params:
         if getattr(p, "_fsdp_flattened", False):
             advice = "use fully_shard(module, mesh=...), which is FSDP2, and mesh= of decentralize()"
-            raise _make_unsupported_error(name(p), "flattened by FullyShardedDataParallel", advice)
-        _check_sharded_in_worker(p, name, shard_group)
+            raise _make_unsupported_error(get_name(p), "flattened by FullyShardedDataParallel", advice)
+        _check_sharded_within_worker(p, get_name, shard_group)
         if torch.nn.parameter.is_lazy(p) or p.device.type == "meta":
             advice = "run one forward pass, or load the weights, before decentralize()"
-            raise _make_unsupported_error(name(p), "not initialized yet", advice)
+            raise _make_unsupported_error(get_name(p), "not initialized yet", advice)
         own = to_local(p).data
         if p.layout != torch.strided or type(own) is not Tensor:
             kind = str(p.layout) if p.layout != torch.strided else f"a {type(own).__name__}"
-            raise _make_unsupported_error(name(p), kind, "decentralize plain parameters only")
-        if stack and (p.dim() == 0 or p.shape[0] != stack):
+            raise _make_unsupported_error(get_name(p), kind, "decentralize plain parameters only")
+        if stacked_workers and (p.dim() == 0 or p.shape[0] != stacked_workers):
             raise ParameterError(
-                f"{name(p)} has shape {list(p.shape)}",
-                f"with {stack} workers in one process the first axis of every parameter has {stack} entries",
+                f"{get_name(p)} has shape {list(p.shape)}",
+                f"with {stacked_workers} workers in one process the first axis of every parameter has "
+                f"{stacked_workers} entries",
                 "stack the workers' parameters with torch.stack",
             )
-    _check_no_partial_overlap([(to_local(p), name(p)) for p in params])
+    _check_no_partial_overlap([(to_local(p), get_name(p)) for p in params])
 
 
-def _check_sharded_in_worker(p: Tensor, name: Describe, shard_group: Sequence[int]) -> None:
-    """Check that a parameter is sharded only over the processes of its own worker."""
+def _check_sharded_within_worker(p: Tensor, get_name: Describe, shard_group: Sequence[int]) -> None:
+    """Check that a DTensor parameter is sharded only within one model replica (``shard_group``), not across
+    replicas.
+    """
     processes = sorted(p.device_mesh.mesh.flatten().tolist()) if is_dtensor(p) else []
     if not set(processes) <= set(shard_group):
         raise ParameterError(
-            f"{name(p)} is spread over the processes {', '.join(map(str, processes))}",
+            f"{get_name(p)} is spread over the processes {', '.join(map(str, processes))}",
             f"expected only those of its worker, which is {', '.join(map(str, shard_group))} here",
             "make mesh = init_device_mesh(device, (workers, devices), mesh_dim_names=('replicate', "
             "'shard')), shard with fully_shard(module, mesh=mesh['shard']), and pass mesh=mesh['replicate']",
@@ -70,7 +73,7 @@ def _check_no_partial_overlap(params: Sequence[tuple[Tensor, str]]) -> None:
     spans: dict[tuple[int, int], tuple[Tensor, str]] = {}
     for p, name in params:
         if p.numel():
-            first, other = spans.setdefault((p.data_ptr(), p.data_ptr() + _count_span_bytes(p)), (p, name))
+            first, other = spans.setdefault((p.data_ptr(), p.data_ptr() + _count_spanned_bytes(p)), (p, name))
             if (first.shape, first.stride(), first.dtype) != (p.shape, p.stride(), p.dtype):
                 raise _make_overlap_error(other, name)  # a transposed view of the other
     ordered = sorted(spans)
@@ -79,8 +82,8 @@ def _check_no_partial_overlap(params: Sequence[tuple[Tensor, str]]) -> None:
             raise _make_overlap_error(spans[before][1], spans[after][1])
 
 
-def _count_span_bytes(p: Tensor) -> int:
-    """Return the bytes from a tensor's first element to the end of its last."""
+def _count_spanned_bytes(p: Tensor) -> int:
+    """Return the size in bytes of the memory range that a tensor spans, including gaps between strides."""
     last = sum((n - 1) * stride for n, stride in zip(p.shape, p.stride(), strict=True))
     return (last + 1) * p.element_size()
 
@@ -102,7 +105,8 @@ def _make_overlap_error(first: str, second: str) -> ParameterError:
 def check_sharded_model(
     model: nn.Module | None, trained: Sequence[Tensor], shard_group: Sequence[int]
 ) -> None:
-    """Check that the processes of a worker can train their model together.
+    """Check that a model whose replica spans several processes (FSDP2 or tensor parallelism) is set up
+    correctly for gossip; do nothing for a replica of one process.
 
     Args:
         model: the model, if it was given.

@@ -25,8 +25,10 @@ if TYPE_CHECKING:
 _INT_BY_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-def compute_distance(buckets: Iterable[Bucket], transport: Transport) -> float:
-    """Return the consensus distance ``sqrt(mean_i ||x_i - mean||^2)``. Collective."""
+def compute_consensus_distance(buckets: Iterable[Bucket], transport: Transport) -> float:
+    """Return the consensus distance: the root mean square of the Euclidean distances between each worker's
+    parameters and the mean of all workers. Collective.
+    """
     total, device = 0.0, None
     for bucket in buckets:
         own = bucket.values()
@@ -41,31 +43,37 @@ def compute_distance(buckets: Iterable[Bucket], transport: Transport) -> float:
     return float(transport.average_(squared)[0].sqrt())
 
 
-def with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:
-    """Return a tensor's local shard with a leading axis of this process's workers, ``[W, *shape]``."""
+def view_with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:
+    """Return a view of a tensor's local shard in the shape that transports expect, ``[local workers,
+    *shape]``; the leading axis is added if this process holds one worker.
+    """
     tensor = to_local(tensor)
     return tensor.detach() if len(transport.local) > 1 else tensor.detach().unsqueeze(0)
 
 
 def average_over_shards(values: Tensor, transport: Transport) -> Tensor:
-    """Return a small tensor's mean over this worker's processes, bitwise equal on all. Collective."""
+    """Average a small tensor over the processes that share this worker's sharded model; the result is bitwise
+    equal on all of them. Collective.
+    """
     if len(transport.shard_group) < 2:
         return values
     return torch.stack(transport.gather_shards(values.detach().cpu())).mean(0).to(values)
 
 
 def average_(tensor: Tensor, transport: Transport) -> None:
-    """Replace a tensor outside the buckets by its mean over the workers. Collective.
+    """Replace a single tensor, in place, by its mean over all workers. Collective.
 
     A tensor that is not sharded, such as BatchNorm's statistics, is also averaged over a worker's processes.
     """
-    rows = with_worker_axis(tensor, transport)
+    rows = view_with_worker_axis(tensor, transport)
     mean = transport.average_(rows.clone(memory_format=torch.contiguous_format))
     rows.copy_(mean if is_dtensor(tensor) else average_over_shards(mean, transport))
 
 
 def average_diverged(model: nn.Module, transport: Transport) -> None:
-    """Average the tensors of a model that differ between workers but are not exchanged. Collective."""
+    """Average those tensors of a model that gossip does not cover and that differ between workers, such as
+    BatchNorm's statistics. Collective.
+    """
     for tensor in find_diverged(model, transport):
         average_(tensor, transport)
 
@@ -74,7 +82,7 @@ _SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
 
 
 def average_moments(optimizer: Optimizer, transport: Transport) -> None:
-    """Give every worker the optimizer moments that suit the mean gradient of all workers. Collective.
+    """Average an optimizer's state over all workers, for a switch from gossip to All-Reduce. Collective.
 
     Moments are averaged. Adam's second moment is also divided by the number of workers: with small batches it
     is mostly noise, and the variance of a mean gradient is smaller by that factor.
@@ -90,7 +98,7 @@ def average_moments(optimizer: Optimizer, transport: Transport) -> None:
         latest = max(states, key=lambda state: (len(state), _get_step_count(state)))
         for name, spec in latest.items():
             own = optimizer.state[p].get(name)
-            optimizer.state[p][name] = moment = _average_entry(spec, own, p.device, transport)
+            optimizer.state[p][name] = moment = _average_optimizer_state_entry(spec, own, p.device, transport)
             if name in _SECOND_MOMENTS and torch.is_tensor(moment) and moment.is_floating_point():
                 moment.div_(transport.workers)
     for group in optimizer.param_groups:
@@ -118,13 +126,19 @@ def _get_step_count(state: dict[str, Any]) -> Any:
     return getattr(step, "value", step) or 0
 
 
-def _average_entry(spec: Any, own: Any, device: torch.device, transport: Transport) -> Any:
-    """Return an entry of the state that is equal on all workers; ``own`` is None if this one lacks it."""
+def _average_optimizer_state_entry(spec: Any, own: Any, device: torch.device, transport: Transport) -> Any:
+    """Return one entry of an optimizer's state, made equal on all workers: floating-point tensors are
+    averaged, other tensors broadcast, and scalars taken from ``spec``, which describes the entry. ``own`` is
+    this worker's value, or None if it has none. Collective.
+    """
     if isinstance(spec, list | tuple):  # preconditioners
-        return type(spec)(_average_entry(a, b, device, transport) for a, b in zip_longest(spec, own or ()))
+        return type(spec)(
+            _average_optimizer_state_entry(a, b, device, transport) for a, b in zip_longest(spec, own or ())
+        )
     if isinstance(spec, dict):
         return {
-            key: _average_entry(item, (own or {}).get(key), device, transport) for key, item in spec.items()
+            key: _average_optimizer_state_entry(item, (own or {}).get(key), device, transport)
+            for key, item in spec.items()
         }
     if not isinstance(spec, _TensorSpec):
         return spec
@@ -135,12 +149,12 @@ def _average_entry(spec: Any, own: Any, device: torch.device, transport: Transpo
     elif own.is_floating_point() or own.is_complex():
         average_(own, transport)
     else:  # quantized moments have no mean
-        transport.broadcast_(with_worker_axis(own, transport))
+        transport.broadcast_(view_with_worker_axis(own, transport))
     return own
 
 
 def find_diverged(model: nn.Module, transport: Transport, whole: bool = False) -> list[Tensor]:
-    """Return a model's tensors that differ between workers, though no optimizer exchanges them. Collective.
+    """Return a model's tensors that differ between workers and that gossip does not average. Collective.
 
     Examples are BatchNorm's statistics, an EMA teacher, and a layer that was merged with an adapter.
 
@@ -174,7 +188,7 @@ def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
 
 
 @torch.no_grad()
-def _copy_into(tensor: Tensor, values: Tensor) -> None:
+def _copy_without_grad(tensor: Tensor, values: Tensor) -> None:
     tensor.copy_(values)
 
 
@@ -200,6 +214,6 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
                 stack.callback(bucket.copy_to_params, own)
                 bucket.copy_to_params(owner.transport.average_(own.clone()))
         for tensor in find_diverged(model, handles[0].transport) if handles else ():
-            stack.callback(_copy_into, tensor, tensor.detach().clone())
+            stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
             average_(tensor, handles[0].transport)
         yield model

@@ -27,16 +27,20 @@ MakeContext = Callable[[], AbstractContextManager[None]]
 
 
 def wrap_pre_forward(model: nn.Module, make_context: MakeContext) -> None:
-    """Run DDP's work before each forward pass inside ``make_context()``; ignore other models."""
+    """Make a DDP model run its communication before each forward pass (such as the broadcast of buffers)
+    inside the context that ``make_context()`` returns; do nothing for other models.
+    """
     if not isinstance(model, DistributedDataParallel):
         model = getattr(model, "_orig_mod", model)  # of torch.compile
     # The Python reducer sends nothing here, and is compiled into the model's graph.
     if isinstance(model, DistributedDataParallel) and not getattr(model, "_use_python_reducer", False):
-        vars(model)["_pre_forward"] = _PreForward(model, make_context)
+        vars(model)["_pre_forward"] = _PreForwardWrapper(model, make_context)
 
 
-class _PreForward:
-    """A wrapper of DDP's ``_pre_forward``; a forward hook could not replace its exceptions."""
+class _PreForwardWrapper:
+    """A replacement for DDP's ``_pre_forward`` that runs the original inside a context manager. Unlike a
+    forward hook, it can translate the original's exceptions.
+    """
 
     def __init__(self, model: DistributedDataParallel, make_context: MakeContext) -> None:
         # Weak, so that DDP's buckets are freed with its last reference.
@@ -47,7 +51,7 @@ class _PreForward:
     @_disable_dynamo  # unlike torch.compiler.disable, it does not import the compiler here
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         model = self._model()
-        if not self._warned and _join_divides_wrongly(model):
+        if not self._warned and _hook_ignores_join_divisor(model):
             self._warned = True
             logger.warning(
                 "join(divide_by_initial_world_size=False) has no effect on a model with a communication "
@@ -61,13 +65,16 @@ class _PreForward:
         return partial, (self._original, self._model())  # a copy of the model gets torch's own method
 
 
-def _join_divides_wrongly(model: Any) -> bool:
-    """Return whether ``join()`` asks for the mean of the remaining workers; DDP tells no hook how many."""
+def _hook_ignores_join_divisor(model: Any) -> bool:
+    """Return whether a DDP model combines ``join(divide_by_initial_world_size=False)`` with a communication
+    hook, which ignores that option and still divides by all workers.
+    """
     return not getattr(model, "_divide_by_initial_world_size", True) and bool(model._comm_hooks)
 
 
-def time_final_wait(loss: Tensor, stopwatch: Stopwatch) -> bool:
-    """Add the time that the next backward of ``loss`` waits for All-Reduce; return False if it cannot.
+def time_ddp_all_reduce_wait(loss: Tensor, stopwatch: Stopwatch) -> bool:
+    """Add to ``stopwatch`` how long DDP waits for its All-Reduce at the end of ``loss.backward()``. Call it
+    before backward; it returns False if the wait cannot be timed, as under torch.compile.
 
     Autograd runs its callbacks in order, after the last gradient. DDP waits in one of them, so a callback
     from the start of backward runs before that wait, and one that it queues in turn runs after.
@@ -79,7 +86,7 @@ def time_final_wait(loss: Tensor, stopwatch: Stopwatch) -> bool:
 
     def begin(_: Tensor) -> None:
         hook.remove()
-        queue(lambda: queue(partial(stopwatch.add_since, stopwatch.record_time())))
+        queue(lambda: queue(partial(stopwatch.add_time_since, stopwatch.record_timestamp())))
 
     hook = loss.register_hook(begin)  # type: ignore[no-untyped-call]
     return True

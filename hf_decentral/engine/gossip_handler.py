@@ -16,7 +16,7 @@ from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import decentralize
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
-from hf_decentral.engine.handshake import check_agreement, make_equal
+from hf_decentral.engine.handshake import broadcast_from_first_worker, check_agreement
 from hf_decentral.engine.parameters import find_trained_models
 
 # These may be prepared again; an optimizer that the script has decentralized itself is refused.
@@ -37,7 +37,9 @@ class GossipHandler(SyncHandler):
         self._options = options
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
-        """Decentralize an optimizer; do nothing until a model that it trains is prepared."""
+        """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
+        ``models`` yet.
+        """
         if optimizer not in _decentralized:
             if not (trained := find_trained_models(optimizer, models)):
                 return
@@ -45,15 +47,19 @@ class GossipHandler(SyncHandler):
             options = vars(self.config) | self._options()
             del options["workers"]
             options["averaging"] = rules.select_rules(options["averaging"], model, models)
-            self._decentralize(optimizer, model, options)
+            self._decentralize_optimizer(optimizer, model, options)
             _decentralized.add(optimizer)
         super().prepare_optimizer(optimizer, models)
 
-    def _decentralize(self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]) -> None:
+    def _decentralize_optimizer(
+        self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]
+    ) -> None:
         decentralize(optimizer, model=model, **options)
 
     def prepare_model(self, model: nn.Module) -> None:
-        """Broadcast worker 0's values of a model that no optimizer trains, or not yet."""
+        """Register a model, and broadcast worker 0's parameters and buffers if no decentralized optimizer
+        trains it yet.
+        """
         super().prepare_model(model)
         if self.config.workers == 1 or self.exchanges(model):
             return
@@ -66,7 +72,7 @@ class GossipHandler(SyncHandler):
         check_agreement(
             self.transport, (("the number of parameters and buffers", str(len(tensors))), *shapes)
         )
-        make_equal(self.transport, list(tensors.values()))
+        broadcast_from_first_worker(self.transport, list(tensors.values()))
 
     def close(self) -> None:
         """Finish the exchanges, make the optimizers ordinary ones, and free the process groups."""
@@ -78,14 +84,16 @@ class GossipHandler(SyncHandler):
         super().close()
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
-        """Pass the loss to the methods that use it, such as AL-DSGD."""
+        """Record the loss for the averaging methods that weight workers by it, such as AL-DSGD."""
         super().before_backward(loss, scaler)
         for handle in self.handles:
             if handle.plan.method.informed:
                 handle.loss = loss.detach().mean().reshape(1)
 
     def in_sync(self, optimizer: Optimizer) -> bool:
-        """Return True only for a single worker."""
+        """Return whether the parameters are equal on all workers, which under gossip holds only for a single
+        worker.
+        """
         return self.config.workers == 1
 
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
@@ -94,5 +102,5 @@ class GossipHandler(SyncHandler):
 
     @property
     def handles(self) -> list[Gossip]:
-        """The gossip handles of the optimizers, oldest first."""
+        """The :class:`Gossip` objects of this handler's optimizers, oldest first."""
         return [handle for handle in registry.list_handles() if handle.optimizer in self.optimizers]

@@ -22,11 +22,11 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import replicas
-from hf_decentral.engine.all_reduce import QuantizedAllReduce, comm_hook, make_future
-from hf_decentral.engine.ddp import time_final_wait, wrap_pre_forward
+from hf_decentral.engine.all_reduce import QuantizedAllReduce, comm_hook, make_gradient_future
+from hf_decentral.engine.ddp import time_ddp_all_reduce_wait, wrap_pre_forward
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
-from hf_decentral.engine.handshake import make_equal
-from hf_decentral.engine.parameters import find_trained_models, get_trainable, to_local
+from hf_decentral.engine.handshake import broadcast_from_first_worker
+from hf_decentral.engine.parameters import find_trained_models, get_trainable_params, to_local
 from hf_decentral.engine.tally import Counters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_hosts
@@ -61,39 +61,50 @@ class AllReduceHandler(SyncHandler):
 
     @property
     def is_stock(self) -> bool:
-        """Whether training is left to torch's own All-Reduce."""
+        """Whether gradients are averaged by torch's unmodified All-Reduce, with no compression or gossip."""
         return self.config.averaging == "plain" and not self.replicas_differ
 
     def hosts(self) -> Hosts:
-        """Return each worker's host. Opens the transport, so small messages have a deadline and use no
-        GPU."""
+        """Return each worker's host number. Collective.
+
+        It opens the transport even if the hosts are configured, so that later small messages have a deadline
+        and use no GPU.
+        """
         found = find_hosts(self.transport) if self.config.workers > 1 else None
         return self.config.hosts or found
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
-        """Register the communication hook."""
+        """Register the DDP communication hook that averages the model's gradients: plain, in bf16, or
+        quantized.
+        """
         default_group: Any = None
         builtin = bf16_compress_hook if self.config.averaging == "bf16" else allreduce_hook
         hook: Hook = partial(builtin, default_group)
         if self._should_quantize():
-            reducer = self._open_reducer(model)
+            reducer = self._create_quantized_all_reduce(model)
             reducer.follow(model)
             hook = reducer.reduce
         reduced = partial(
-            _call_if_alive, weakref.WeakMethod(self._schedule_replica_check), weakref.ref(model)
+            _call_weak_method, weakref.WeakMethod(self._schedule_replica_check), weakref.ref(model)
         )
-        model.register_comm_hook(_HookState(hook, self._make_reduce_condition(model), reduced), comm_hook)
+        model.register_comm_hook(
+            _CommHookState(hook, self._make_should_reduce_callback(model), reduced), comm_hook
+        )
 
     def _schedule_replica_check(self, model: DistributedDataParallel) -> None:
-        """Check the replicas after this backward pass, if that is due."""
+        """If a periodic or requested check is due, compare the workers' weights at the end of this backward
+        pass, and repair any difference.
+        """
         # Under join_uneven_inputs, workers that have run out of data fall behind on purpose.
-        if not model._join_config.enable and self._is_check_due(model):
+        if not model._join_config.enable and self._advance_replica_check(model):
             engine = Variable._execution_engine
             # Queued twice, to run after DDP has waited for its buckets.
             engine.queue_callback(lambda: engine.queue_callback(partial(self._repair_replicas, model)))
 
-    def _is_check_due(self, model: nn.Module) -> bool:
-        """Count a reduction, and return whether to compare the replicas after it."""
+    def _advance_replica_check(self, model: nn.Module) -> bool:
+        """Count one gradient All-Reduce of a model, and return whether to compare the workers' weights after
+        it.
+        """
         # Not optimizer steps: a worker that skipped a step must still check with the others.
         count = self._reductions[model] = self._reductions.get(model, 0) + 1
         requested = model in self._unchecked
@@ -101,51 +112,61 @@ class AllReduceHandler(SyncHandler):
         return self.config.workers > 1 and (requested or replicas.is_check_due(count))
 
     def request_replica_check(self) -> None:
-        """Compare and repair the replicas after their next reduction. All workers must ask alike."""
+        """Make the workers compare their weights after the next gradient All-Reduce, and repair any
+        difference. All workers must call it in the same step.
+        """
         self._unchecked.update(map(_unwrap_compiled, self.models))
 
     def _repair_replicas(self, model: nn.Module) -> None:
-        """Give all workers the first one's values of the reduced parameters, if they differ. Collective."""
-        gossiping = {id(p) for held in self.optimizers if not self.in_sync(held) for p in get_trainable(held)}
+        """Compare the parameters that All-Reduce should keep equal, and overwrite those that have drifted
+        with worker 0's. Collective.
+        """
+        gossiping = {
+            id(p) for held in self.optimizers if not self.in_sync(held) for p in get_trainable_params(held)
+        }
         ignored = getattr(model, "parameters_to_ignore", ())
         named = (model.module if isinstance(model, DistributedDataParallel) else model).named_parameters()
         params = {n: p for n, p in named if p.requires_grad and n not in ignored and id(p) not in gossiping}
         fingerprints = self.transport.gather(replicas.compute_fingerprints(params.values()))
         if drift := replicas.find_drift(params, fingerprints):
-            make_equal(self.transport, [params[name].data for name in drift.names])
+            broadcast_from_first_worker(self.transport, [params[name].data for name in drift.names])
             if self.transport.local == (0,):
                 step = self._reductions[model]
                 replicas.warn_of_repair(drift, step, f"workers {drift.replicas}", "worker 0")
 
     @contextmanager
     def backward(self, syncs: bool) -> Iterator[None]:
-        """Return the context of a backward pass; it also checks FSDP2's replicas, which have no hook."""
+        """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker. Under
+        FSDP2 it also runs the periodic check that the workers' weights are equal.
+        """
         with super().backward(syncs):
             yield
             if syncs and self.config.mesh is not None:
                 for model in map(_unwrap_compiled, self.models):
-                    if model in self._reducers and self._is_check_due(model):
+                    if model in self._reducers and self._advance_replica_check(model):
                         self._repair_replicas(model)
 
-    def _make_reduce_condition(self, model: DistributedDataParallel) -> Callable[[], bool]:
+    def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
         return lambda: True
 
     def takes_over_fsdp(self, reduce_dtype: torch.dtype | None) -> bool:
-        """Return True for quantized gradients; FSDP2 reduces the others itself."""
+        """Return whether this handler averages gradients between workers in place of FSDP2, which it does
+        only to quantize them.
+        """
         self._wire_dtype = reduce_dtype
         return not self.is_stock and self._should_quantize()
 
     def prepare_fsdp(self, model: nn.Module) -> None:
-        """Quantize the gradients between workers."""
+        """Attach a quantized All-Reduce to an FSDP2 model, to average its gradients between workers."""
         if _unwrap_compiled(model) not in self._reducers:
-            self._open_reducer(model).attach(model)
+            self._create_quantized_all_reduce(model).attach(model)
         self.models.append(model)
 
     def _should_quantize(self) -> bool:
         hosts = self.hosts()
         return self.config.averaging in QUANTIZED and should_quantize(hosts)
 
-    def _open_reducer(self, model: nn.Module) -> QuantizedAllReduce:
+    def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
         destroy_unused_groups(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
         reducer = track_groups(
@@ -157,11 +178,11 @@ class AllReduceHandler(SyncHandler):
     def prepare_model(self, model: nn.Module) -> None:
         """Add a model, and make its DDP forward pass raise :class:`PeerLost` for a lost worker."""
         super().prepare_model(model)
-        wrap_pre_forward(model, self._before_forward)
+        wrap_pre_forward(model, self._monitor_ddp_pre_forward)
         self._has_ddp |= isinstance(_unwrap_compiled(model), DistributedDataParallel)
 
     @contextmanager
-    def _before_forward(self) -> Iterator[None]:
+    def _monitor_ddp_pre_forward(self) -> Iterator[None]:
         self.on_forward()
         with self.translate_errors(), self.time_waits():  # DDP broadcasts buffers here
             yield
@@ -170,22 +191,28 @@ class AllReduceHandler(SyncHandler):
         """Time how long DDP waits for its buckets at the end of backward."""
         super().before_backward(loss, scaler)
         if self._has_ddp and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
-            self._times_ddp |= time_final_wait(loss, self.stopwatch)
+            self._times_ddp |= time_ddp_all_reduce_wait(loss, self.stopwatch)
 
     def read_counters(self) -> Counters:
-        """Return the counters including gradients; unquantized ones count as a ring All-Reduce."""
+        """Return the bytes sent and seconds waited so far, including gradient traffic. Unquantized gradients
+        are estimated as a ring All-Reduce.
+        """
         sent, waited, share, averaged = super().read_counters()
         reducers = self.reducers
-        sent += share * self._gradient_bytes + sum(own.bytes_to(self.tally.remote or ()) for own in reducers)
+        sent += share * self._gradient_bytes + sum(
+            own.count_bytes_sent_to(self.tally.remote or ()) for own in reducers
+        )
         return Counters(sent, waited if reducers or self._times_ddp else None, share, averaged)
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
-        """Add an optimizer, and count the gradient bytes of its steps."""
+        """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
         super().prepare_optimizer(optimizer, models)
         self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
 
-    def _check_reduced(self, optimizer: Optimizer) -> None:
-        """Warn of a step inside ``no_sync()``, and drop the report, which cannot see the script's traffic."""
+    def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
+        """Warn if the optimizer steps inside DDP's ``no_sync()``, where gradients are not averaged, and reset
+        the traffic statistics, which cannot see what the script sends by itself.
+        """
         unsynced = [m for m in self.models if not getattr(m, "require_backward_grad_sync", True)]
         if not unsynced or not find_trained_models(optimizer, unsynced):
             return
@@ -201,10 +228,10 @@ class AllReduceHandler(SyncHandler):
 
     @_disable_dynamo
     def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        self._check_reduced(optimizer)
+        self._warn_if_step_in_no_sync(optimizer)
         if self.reducers:
             return  # it counts its own bytes
-        for p in get_trainable(optimizer):
+        for p in get_trainable_params(optimizer):
             self._gradient_bytes += to_local(p).numel() * min(
                 p.itemsize, (self._wire_dtype or p.dtype).itemsize
             )
@@ -251,9 +278,11 @@ class AllReduceHandler(SyncHandler):
             reducer.load_state_dict(next(residuals, {}))
 
 
-class _HookState:
-    """The state of DDP's hook. DDP holds it in C++, unseen by the garbage collector, so it must not refer
-    to the model."""
+class _CommHookState:
+    """The state object of DDP's communication hook, which reduces each bucket or leaves it local.
+
+    DDP holds it in C++, unseen by the garbage collector, so it must not refer to the model.
+    """
 
     def __init__(
         self, hook: Hook, should_reduce: Callable[[], bool], on_reduction: Callable[[], None]
@@ -273,7 +302,7 @@ class _HookState:
                 self._on_reduction()
         if self._reduces:
             return self._hook(bucket)
-        future = make_future(bucket.buffer())
+        future = make_gradient_future(bucket.buffer())
         future.set_result(bucket.buffer())
         return future
 
@@ -281,7 +310,7 @@ class _HookState:
         return {}  # DDP pickles its hooks, but its copy does not call them
 
 
-def _call_if_alive(method: Callable[[], Any], model: Callable[[], Any]) -> None:
+def _call_weak_method(method: Callable[[], Any], model: Callable[[], Any]) -> None:
     if (alive := method()) is not None:
         alive(model())
 
@@ -291,5 +320,5 @@ def _unwrap_compiled(model: nn.Module) -> nn.Module:
 
 
 def should_quantize(hosts: Hosts) -> bool:
-    """Return whether to quantize gradients: not inside one host."""
+    """Return whether gradients should be quantized: True unless all workers are known to share one host."""
     return hosts is None or len(set(hosts)) > 1

@@ -25,8 +25,10 @@ class LearningRates:
         self._rates: dict[int, float] = {}
         self._vectors: dict[int, tuple[tuple[float, ...], Tensor]] = {}
 
-    def get_rate(self, bucket: Bucket, index: int, step: int) -> float | Tensor:
-        """Return a bucket's learning rate in a step: a number, or ``[P]`` if its parameters differ."""
+    def get_learning_rate(self, bucket: Bucket, index: int, step: int) -> float | Tensor:
+        """Return the learning rate of a bucket's parameters in a step: one number, or a tensor with a rate
+        for each element if their parameter groups differ.
+        """
         if step != self._step or not index:  # read the groups once for all buckets
             groups = [group for group in self._optimizer.param_groups if "lr" in group]
             self._rates = {id(p): float(group["lr"]) for group in groups for p in group["params"]}
@@ -39,7 +41,7 @@ class LearningRates:
         if before != rates or vector.shape != x.shape[1:]:
             # In half precision a small rate would round to zero, and its inverse infinite.
             rows = x.new_ones(1, x.shape[1], dtype=torch.float32 if x.dtype in HALF_DTYPES else x.dtype)
-            for same, view in bucket.iterate_views(rows):
+            for same, view in bucket.iterate_param_views(rows):
                 view.fill_(self._rates.get(id(same[0]), 1.0))
             vector = rows[0]
             self._vectors[index] = rates, vector
@@ -49,7 +51,8 @@ class LearningRates:
 def correct_gradients(
     method: Averaging, buckets: Buckets, states: Sequence[State], stale: bool, transport: Transport
 ) -> None:
-    """Let an averaging method modify the gradients, after the average and before the local step.
+    """Let an averaging method modify the gradients in place, after the parameters were averaged and before
+    the optimizer's own update.
 
     Args:
         method: one without ``gradient`` changes nothing.
@@ -75,24 +78,24 @@ def correct_gradients(
             state.local.measured = total.to(x.device)
     for bucket, (g, x, state) in zip(buckets, arguments, strict=True):
         method.gradient(g, x, state)
-        for same, view in bucket.iterate_views(g):
-            gradient = _find_gradient(same)
+        for same, view in bucket.iterate_param_views(g):
+            gradient = _find_tied_gradient(same)
             if gradient is not None:
                 gradient.copy_(view)
 
 
 def _flatten_gradients(bucket: Bucket, state: State) -> Tensor:
-    """Return a flat copy of a bucket's gradients, ``[W, P]``."""
+    """Return a flat copy of a bucket's gradients, ``[local workers, elements]``; missing ones are zero."""
     x = bucket.x
     g: Tensor | None = state.scratch.get("gradient")
     if g is None or g.shape != x.shape or g.device != x.device:
         g = state.scratch["gradient"] = torch.zeros_like(x)
-    for same, view in bucket.iterate_views(g):
-        gradient = _find_gradient(same)
+    for same, view in bucket.iterate_param_views(g):
+        gradient = _find_tied_gradient(same)
         view.zero_() if gradient is None else view.copy_(gradient)
     return g
 
 
-def _find_gradient(same: Sequence[Tensor]) -> Tensor | None:
+def _find_tied_gradient(tied_params: Sequence[Tensor]) -> Tensor | None:
     """Return the gradient of the first tied parameter that has one."""
-    return next((to_local(p.grad) for p in same if p.grad is not None), None)
+    return next((to_local(p.grad) for p in tied_params if p.grad is not None), None)

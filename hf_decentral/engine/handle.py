@@ -15,9 +15,9 @@ from hf_decentral.averaging.base import Plan
 from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.bucket import Buckets
 from hf_decentral.engine.checks import Describe
-from hf_decentral.engine.method_state import WeightLoads
-from hf_decentral.engine.parameters import find_fsdp_modules, get_trainable, reshard
-from hf_decentral.engine.step import GossipStep, Phase
+from hf_decentral.engine.method_state import WeightLoadDetector
+from hf_decentral.engine.parameters import find_fsdp_modules, get_trainable_params, reshard
+from hf_decentral.engine.step import ExchangePhase, GossipStep
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
@@ -25,7 +25,10 @@ from hf_decentral.transport import Transport
 
 
 class Gossip(GossipStep):
-    """The handle of a decentralized optimizer. :class:`GossipStep` has its step and its other attributes.
+    """The object that controls a decentralized optimizer's averaging, as ``gossip(optimizer)`` returns it.
+
+    It averages over all workers, reports traffic and saves state; :class:`GossipStep` has the step itself and
+    the other attributes.
 
     Attributes:
         process: the ID of the process that takes part in the run; a fork of it does not.
@@ -38,21 +41,27 @@ class Gossip(GossipStep):
         registry.register(self)
 
     def bind(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
-        """Record the model, and how to remove the hooks that call this handle."""
+        """Store the model that the optimizer trains, and the function that :meth:`remove` calls to unregister
+        the gossip hooks.
+        """
         self._remove_hooks = remove_hooks
         self._fsdp_modules = find_fsdp_modules(model)
         self.named = model if self.plan.rules else None
 
     def flush(self) -> None:
-        """Wait for the exchange in flight and apply it to the parameters; the next step then skips it."""
+        """Wait for the pending exchange with the neighbours and apply it to the parameters now, instead of in
+        the next optimizer step.
+        """
         self.combine()
 
     # ---- the mean of all workers ----
 
     @torch.no_grad()
     def distance(self) -> float:
-        """Return the consensus distance, the root mean square of ``||x_i - mean||``. Collective."""
-        return 0.0 if self._is_alone else consensus.compute_distance(self.buckets(), self.transport)
+        """Return the consensus distance: the root mean square of the Euclidean distances between each
+        worker's parameters and the mean of all workers. Collective.
+        """
+        return 0.0 if self._is_alone else consensus.compute_consensus_distance(self.buckets(), self.transport)
 
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
@@ -76,16 +85,18 @@ class Gossip(GossipStep):
             self._loads = None
 
     def buckets(self) -> Buckets:
-        """Return the buckets, once no message is in flight."""
+        """Wait for pending messages, and return the buckets that group the exchanged parameters."""
         self.finish()
-        if self._buckets is not None and self._phase is Phase.IN_FLIGHT:
+        if self._buckets is not None and self._phase is ExchangePhase.IN_FLIGHT:
             return self._buckets
         with torch.inference_mode(False), torch.no_grad():
             return self._update_buckets()
 
     @contextmanager
     def suspend(self) -> Iterator[None]:
-        """Forbid steps inside this context, in which the parameters are not this worker's own."""
+        """Return a context in which gossip is paused and ``optimizer.step()`` raises, for use while the model
+        temporarily holds other weights, such as the mean of all workers.
+        """
         before, self._suspended = self._suspended, True
         try:
             yield
@@ -106,8 +117,8 @@ class Gossip(GossipStep):
 
     @property
     def round(self) -> Round:
-        """The round that averages the current parameters."""
-        return self.topology(self.step) if self._schedule is None else self._schedule.peek(self.step)
+        """The gossip round of the current step: who averages with whom, and with which weights."""
+        return self.topology(self.step) if self._schedule is None else self._schedule.peek_round(self.step)
 
     @property
     def sent_bytes(self) -> float:
@@ -121,13 +132,13 @@ class Gossip(GossipStep):
 
     @property
     def exchanged(self) -> list[Tensor]:
-        """The parameters that this handle exchanges."""
+        """The parameters that this optimizer averages with its neighbours."""
         if self._is_alone:
             return []
-        return get_trainable(self.optimizer) if self._buckets is None else self._buckets.params
+        return get_trainable_params(self.optimizer) if self._buckets is None else self._buckets.params
 
     def owns(self, params: set[int]) -> bool:
-        """Return whether this handle exchanges any of these parameters, given by ``id``."""
+        """Return whether this optimizer averages any of the given parameters, a set of their ``id()``."""
         return any(id(p) in params for p in self.exchanged)
 
     def retire(self) -> None:
@@ -137,7 +148,7 @@ class Gossip(GossipStep):
         registry.unregister(self)
 
     def remove(self) -> None:
-        """Make the optimizer an ordinary one again, which does not average.
+        """Remove gossip from the optimizer, so that its steps are purely local again.
 
         The exchange in flight is still applied, unless it is delayed by several steps. To continue from the
         mean, first call :meth:`average_parameters` on every worker.
@@ -152,26 +163,32 @@ class Gossip(GossipStep):
     # ---- checkpoints ----
 
     def before_weights_load(self) -> None:
-        """Record the weights before a load, if the averaging method must restart when they change."""
+        """Record checksums of the weights before ``model.load_state_dict``, so that a stateful averaging
+        method can restart if the load changes them.
+        """
         if self.plan.method.restart is not None and not self._suspended:
-            self._loads = self._loads or WeightLoads()
+            self._loads = self._loads or WeightLoadDetector()
             self._loads.record_checksums(self._buckets or ())
 
     def after_weights_load(self) -> None:
-        """Discard the exchange in flight, which carries the weights from before the load."""
-        if self._phase is Phase.IN_FLIGHT:
+        """Discard the pending exchange after ``model.load_state_dict``, since it carries the old weights."""
+        if self._phase is ExchangePhase.IN_FLIGHT:
             self.discard()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this worker's state for resuming the rounds exactly. It does not communicate."""
-        combined = self._phase is Phase.COMBINED
+        """Return this worker's gossip state (step count, averaging state, pending exchanges) for an exact
+        resume. It does not communicate.
+        """
+        combined = self._phase is ExchangePhase.COMBINED
         in_flight = dict(self._to_resend)
-        replaced = [] if self._loads is None else self._loads.find_replaced()
+        replaced = [] if self._loads is None else self._loads.find_replaced_buckets()
         states = self._states.state_dict() if self.gave_up is None else None  # else neighbours may disagree
         # Inside averaged() the checkpoint holds the mean, for which nothing is in flight.
         for index, bucket in enumerate((not self._suspended and self._buckets) or ()):
             # Save what was sent only if it may differ from the parameters, which are saved anyway.
-            if bucket.in_flight_step is not None and (self.plan.extra_delay or bucket.is_modified()):
+            if bucket.in_flight_step is not None and (
+                self.plan.extra_delay or bucket.params_changed_since_send()
+            ):
                 in_flight[index] = {"begun": bucket.in_flight_step, "sent": bucket.x}
         return {
             "step": self.step,
@@ -207,12 +224,12 @@ class Gossip(GossipStep):
         self.step = int(state.get("step", 0))
         self.skipped = int(state.get("skipped", 0))
         self._to_resend = {int(k): {**saved, "sent": saved["sent"].clone()} for k, saved in in_flight.items()}
-        self._loads = WeightLoads(list(state.get("replaced", ())))
+        self._loads = WeightLoadDetector(list(state.get("replaced", ())))
         if self._schedule is not None:
             self._schedule.load_state_dict(state.get("schedule", {}))
         self._states.load_state_dict(state.get("states"))
-        if self._states.needs_average:
+        if self._states.needs_weight_average:
             self._buckets = None  # new buckets start from the mean of all workers
         elif self._buckets is not None:
             self._states.prepare(self._buckets)
-        self._phase = Phase.COMBINED if state.get("combined") else Phase.READY
+        self._phase = ExchangePhase.COMBINED if state.get("combined") else ExchangePhase.READY

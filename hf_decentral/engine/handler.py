@@ -19,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ignored
 from hf_decentral.engine import consensus, registry, replicas
-from hf_decentral.engine.parameters import get_trainable
+from hf_decentral.engine.parameters import get_trainable_params
 from hf_decentral.engine.tally import Counters, Tally
 from hf_decentral.errors import LaunchError
 from hf_decentral.files import get_manual_path
@@ -39,7 +39,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class SyncConfig:
-    """The settings of a handler; the fields after ``workers`` are arguments of ``decentralize()``."""
+    """The settings with which a :class:`SyncHandler` synchronizes workers: their number, and the arguments of
+    ``decentralize()`` that All-Reduce uses too.
+    """
 
     workers: int
     averaging: str = "plain"
@@ -50,7 +52,9 @@ class SyncConfig:
 
 
 class _RunningTotal:
-    """The sum of one counter over senders, which keeps counting after they are dropped or prepared again."""
+    """A cumulative total of one attribute, such as ``sent_bytes``, over a changing set of objects; what a
+    dropped object has counted stays in the total.
+    """
 
     def __init__(self, counter: str) -> None:
         self._counter, self._kept = counter, 0.0
@@ -94,12 +98,14 @@ class SyncHandler:
 
     @property
     def is_stock(self) -> bool:
-        """Whether training is left to torch's own All-Reduce."""
+        """Whether gradients are averaged by torch's unmodified All-Reduce, with no compression or gossip."""
         return False
 
     @property
     def publishes(self) -> bool:
-        """Whether this launch writes the results of the run."""
+        """Whether this launch should write the run's final outputs; in fault-tolerant training only one host
+        does.
+        """
         return True
 
     # ---- setup and teardown: all collective ----
@@ -108,19 +114,21 @@ class SyncHandler:
         """Set up gradient communication for a model that was just wrapped in DDP."""
 
     def takes_over_fsdp(self, reduce_dtype: torch.dtype | None) -> bool:
-        """Return whether FSDP2 must leave the traffic between workers to :meth:`prepare_fsdp`."""
+        """Return whether this handler does the communication between workers, so that FSDP2 must only shard
+        inside each worker.
+        """
         return True
 
     def prepare_fsdp(self, model: nn.Module) -> None:
         """Set up communication between workers for a model that FSDP2 has sharded."""
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
-        """Add an optimizer that is not in ``optimizers``; ``models`` are all prepared ones."""
+        """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_counters)
         self.optimizers.append(optimizer)
 
     def prepare_model(self, model: nn.Module) -> None:
-        """Add a model that is not in ``models``, after the optimizers that were prepared with it."""
+        """Register a new model for synchronization; call it after preparing the model's optimizers."""
         mark_ignored(model)
         registry.notify_rules_changed()
         self.models.append(model)
@@ -133,7 +141,9 @@ class SyncHandler:
         self.models, self.optimizers = [], []
 
     def close(self) -> None:
-        """End the training of the present models, and free its threads and groups. New ones may follow."""
+        """Stop synchronizing the current models, and free the threads and process groups. New models may be
+        prepared afterwards.
+        """
         self.reset()
         if self._transport is not None:
             self._transport.release()
@@ -144,11 +154,11 @@ class SyncHandler:
     def iterate_steps(
         self, start: int, total: int, objects: Mapping[str, Any], same: Mapping[str, object]
     ) -> Iterable[int]:
-        """Return the numbers of the steps that a loop takes.
+        """Return the step numbers that a training loop should run, by default ``range(start, total)``.
 
         Args:
             objects: the loop's state beside models and optimizers, by name.
-            same: what must be equal on all hosts, by subject.
+            same: settings that must be equal on all hosts, by the label that an error shows.
         """
         return range(start, total)
 
@@ -156,7 +166,9 @@ class SyncHandler:
         """Inspect the loss before it is scaled and backward runs; by default do nothing."""
 
     def backward(self, syncs: bool) -> AbstractContextManager[None]:
-        """Return the context of a backward pass; ``syncs`` is False while gradients only accumulate."""
+        """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker; ``syncs``
+        is False while gradients only accumulate.
+        """
         return self.translate_errors()
 
     def in_sync(self, optimizer: Optimizer) -> bool:
@@ -174,10 +186,11 @@ class SyncHandler:
                 handle.average_parameters(model)
 
     def find_diverged(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
-        """Return the tensors that differ between workers, though no optimizer exchanges them. Collective.
+        """Return a model's tensors that differ between workers and that gossip does not average, such as
+        BatchNorm's statistics. Collective.
 
         Args:
-            whole: include those that optimizers exchange.
+            whole: also check the parameters that gossip averages.
         """
         handles = self.handles if self.config.workers > 1 else []
         return consensus.find_diverged(model, handles[0].transport, whole) if handles else []
@@ -188,11 +201,11 @@ class SyncHandler:
 
     @property
     def handles(self) -> list[Gossip]:
-        """The gossip handles of the optimizers, oldest first."""
+        """The :class:`Gossip` objects of this handler's optimizers, oldest first; empty without gossip."""
         return []
 
     def exchanges(self, model: nn.Module) -> bool:
-        """Return whether an optimizer exchanges parameters of this model."""
+        """Return whether a decentralized optimizer averages any of this model's parameters by gossip."""
         params = {id(p) for p in model.parameters()}
         return any(handle.owns(params) for handle in self.handles)
 
@@ -207,7 +220,9 @@ class SyncHandler:
         return self._waited.read(self._list_senders())
 
     def read_counters(self) -> Counters:
-        """Return what this process has sent to the tally's remote workers, and how long it has waited."""
+        """Return the bytes that this process has sent to remote workers and the seconds it has waited so far,
+        for the report at the end of the run.
+        """
         remote, workers = self.tally.remote or (), self.config.workers
         every = (self._transport, *(handle.transport for handle in self.handles))
         transports = [own for own in every if isinstance(own, Processes)]
@@ -220,32 +235,41 @@ class SyncHandler:
         )
 
     def time_waits(self) -> AbstractContextManager[None]:
-        """Return a context whose time the report counts as waiting."""
+        """Return a context whose duration counts as communication wait time in the report at the end of the
+        run.
+        """
         return nullcontext() if self.tally.remote is None else self.stopwatch.time_block()
 
     def _list_senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
         return self.handles
 
     def _keep_totals(self) -> None:
-        """Save the senders' counters before they are dropped, so that the totals do not restart."""
+        """Add the bytes sent and seconds waited by the current optimizers and reducers to the running totals,
+        before those objects are dropped.
+        """
         self._sent.retain(self._list_senders())
         self._waited.retain(self._list_senders())
 
     # ---- checkpoints ----
 
     def state_dict(self) -> list[dict[str, Tensor]]:
-        """Return the state of this process that neither models nor optimizers hold, model by model."""
+        """Return this process's synchronization state, such as quantization residuals, with one dict per
+        model; empty by default.
+        """
         return []
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
         """Restore what :meth:`state_dict` returned on this process."""
 
     def find_drifted_processes(self) -> list[int]:
-        """Return the processes whose weights should equal the first worker's, and do not. Collective.
+        """Return the ranks whose weights have drifted from the first worker's, although All-Reduce should
+        keep them equal. Collective.
 
         It sends no weights, since a signal may be pending. The next step repairs what it finds.
         """
-        trained = (p for optimizer in filter(self.in_sync, self.optimizers) for p in get_trainable(optimizer))
+        trained = (
+            p for optimizer in filter(self.in_sync, self.optimizers) for p in get_trainable_params(optimizer)
+        )
         params = {str(index): p for index, p in enumerate(trained)}
         shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())
         every = self.gather((shard, replicas.compute_fingerprints(params.values())))
@@ -256,13 +280,15 @@ class SyncHandler:
         return found
 
     def request_replica_check(self) -> None:
-        """Compare and repair the replicas in the next step, where they should be equal."""
+        """Ask the next step to compare the workers' weights and repair any drift; by default do nothing."""
 
     # ---- small messages ----
 
     @property
     def transport(self) -> Processes:
-        """A transport that belongs to no optimizer. The first use is collective."""
+        """The handler's own transport, for small collectives outside optimizer steps. The first use opens it,
+        and is collective.
+        """
         if self._transport is None:
             self._transport = open_transport(self.config.comm_timeout, self.config.mesh)
         return self._transport
@@ -272,7 +298,9 @@ class SyncHandler:
         return self.config.hosts or (find_hosts(self.transport) if self.config.workers > 1 else None)
 
     def gather(self, value: Any) -> list[Any]:
-        """Return the value of every process, or raise :class:`PeerLost`. Collective."""
+        """Gather a Python value from every process; raise :class:`PeerLost` if one does not answer.
+        Collective.
+        """
         if (transport := self._find_open_transport()) is not None:
             return gather_processes(transport, value)
         with self.translate_errors():
@@ -298,7 +326,7 @@ class SyncHandler:
 
 
 def gather_world(value: Any) -> list[Any]:
-    """Return the value of every process of the default group. Collective."""
+    """Gather a Python value from all ranks of the default group, without pickle. Collective."""
     return messages.gather(value)
 
 
@@ -309,7 +337,9 @@ def describe_workers(workers: int, processes: int) -> str:
 
 
 def make_step_loop_error() -> LaunchError:
-    """Return the error for a training loop that counts its own steps."""
+    """Return the error for fault-tolerant training with a loop that does not take its step numbers from
+    ``plugin.steps()`` or ``plugin.batches()``.
+    """
     return LaunchError(
         "a lighthouse was given to a training loop that counts its own steps",
         "a host that joins must continue at the step of the others",

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from torch import Tensor
 
 from hf_decentral.engine.checks import Describe
-from hf_decentral.engine.consensus import with_worker_axis
+from hf_decentral.engine.consensus import view_with_worker_axis
 from hf_decentral.engine.parameters import is_dense
 from hf_decentral.errors import MismatchError, format_by_worker, refer_to_worker, worker_mismatch_error
 from hf_decentral.transport import Transport
@@ -21,19 +21,21 @@ T = TypeVar("T")
 SettingRows = tuple[tuple[str, str], ...]
 
 
-def describe_parameters(params: Sequence[Tensor], name: Describe) -> SettingRows:
-    """Return one named row for each parameter, so that an error can say which one differs."""
+def describe_parameters(params: Sequence[Tensor], get_name: Describe) -> SettingRows:
+    """Return ``(label, value)`` pairs with the number of parameters and each one's shape, dtype and strides,
+    for comparison between workers.
+    """
     rows = [("the number of trainable parameters", str(len(params)))]
     for p in params:
         strides = list(p.stride()) if is_dense(p) else []
-        rows.append((f"the shape of {name(p)}", f"{list(p.shape)} of {p.dtype} with strides {strides}"))
+        rows.append((f"the shape of {get_name(p)}", f"{list(p.shape)} of {p.dtype} with strides {strides}"))
     return tuple(rows)
 
 
-def make_equal(transport: Transport, tensors: Sequence[Tensor]) -> None:
-    """Give every worker worker 0's values. Collective."""
+def broadcast_from_first_worker(transport: Transport, tensors: Sequence[Tensor]) -> None:
+    """Overwrite the given tensors on every worker with worker 0's values. Collective."""
     for tensor in tensors:
-        rows = with_worker_axis(tensor, transport)
+        rows = view_with_worker_axis(tensor, transport)
         dense = rows.contiguous()
         transport.broadcast_(dense)
         if dense is not rows:
@@ -74,19 +76,23 @@ def check_agreement(transport: Transport, settings: SettingRows, error: Exceptio
 
 
 def _merge_shard_reports(processes: list[tuple[SettingRows, str | None]]) -> tuple[SettingRows, str | None]:
-    """Merge the settings and problems of a worker's processes into one report."""
+    """Merge the ``(settings, error text)`` reports of the processes of one sharded worker into a single
+    report; differing settings count as an error.
+    """
     disagreement = _find_mismatch([rows for rows, _ in processes])
     problems = [text for _, text in processes if text is not None]
     own = str(disagreement).replace("worker", "process") if disagreement is not None else None
     return processes[0][0], problems[0] if problems else own
 
 
-def build_on_all_ranks(transport: Transport, make: Callable[[], T], rows: Callable[[T], SettingRows]) -> T:
+def build_on_all_ranks(
+    transport: Transport, make: Callable[[], T], list_settings: Callable[[T], SettingRows]
+) -> T:
     """Call ``make`` on every rank, and return its result or raise on all of them. Collective.
 
     Args:
         make: builds the value; any exception is reported to the other workers.
-        rows: returns the names and values that must be equal on all workers.
+        list_settings: returns the names and values that must be equal on all workers.
 
     Raises:
         MismatchError: the workers disagree, or another one failed.
@@ -96,7 +102,7 @@ def build_on_all_ranks(transport: Transport, make: Callable[[], T], rows: Callab
     except Exception as error:  # whatever it is, the others must not wait for this worker
         check_agreement(transport, (), error)
         raise
-    check_agreement(transport, rows(value))
+    check_agreement(transport, list_settings(value))
     return value
 
 
@@ -115,6 +121,8 @@ def _find_mismatch(settings: list[SettingRows]) -> MismatchError | None:
 
 
 def check_same(subject: str, values: Sequence[str]) -> None:
-    """Raise a :class:`MismatchError` unless all workers have the same value."""
+    """Raise a :class:`MismatchError` about ``subject`` unless ``values``, one from each worker, are all
+    equal.
+    """
     if (mismatch := _find_mismatch([((subject, value),) for value in values])) is not None:
         raise mismatch

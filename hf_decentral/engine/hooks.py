@@ -39,7 +39,7 @@ class ModelHook:
 
     @_disable_dynamo
     def __call__(self, *args: Any) -> None:
-        """Run the callback."""
+        """Call the wrapped function with the module hook's arguments."""
         self._callback(*args)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -47,8 +47,9 @@ class ModelHook:
         return partial, (nullcontext().__exit__,)
 
 
-class Hooks:
-    """The hooks around each step of an optimizer and, with ``"cta"``, before each forward pass.
+class GossipHooks:
+    """The optimizer and module hooks that run gossip around each ``optimizer.step()`` and, with
+    ``order="cta"`` (combine, then adapt), before each forward pass.
 
     torch.compile must not trace the hooks: they wait for other processes, and change with every step.
 
@@ -69,10 +70,10 @@ class Hooks:
         optimizer._optimizer_step_pre_hooks.move_to_end(first.id, last=False)  # type: ignore[attr-defined]
         self._handles: list[Any] = [
             first,
-            optimizer.register_step_pre_hook(self._before_step),
-            optimizer.register_step_post_hook(self._after_step),
+            optimizer.register_step_pre_hook(self._run_gossip_before_step),
+            optimizer.register_step_post_hook(self._run_gossip_after_step),
             optimizer.register_state_dict_post_hook(lambda _, own: {**own, STATE_KEY: gossip.state_dict()}),
-            optimizer.register_load_state_dict_pre_hook(self._load_state),
+            optimizer.register_load_state_dict_pre_hook(self._load_gossip_state),
         ]
         if model is not None:
             reload = model.register_load_state_dict_post_hook(
@@ -107,7 +108,7 @@ class Hooks:
             self._gossip.overflowed = bool(found_inf)
         unscale_gradients(optimizer)
 
-    def _load_state(self, _: Optimizer, state: dict[str, Any]) -> None:
+    def _load_gossip_state(self, _: Optimizer, state: dict[str, Any]) -> None:
         if STATE_KEY not in state:
             logger.warning(
                 "the optimizer's state has no %r, which get_state_dict() of torch.distributed.checkpoint "
@@ -118,11 +119,13 @@ class Hooks:
         self._gossip.load_state_dict(state.get(STATE_KEY, {}))
 
     @_disable_dynamo
-    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _run_gossip_before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
         caller = find_step_frame()
         if self._outermost is not None and _is_called_from(caller, self._outermost):
             return  # step() of a class that calls super().step(): one step, one round
-        if not optimizer.state and _is_initializing_state(caller):
+        if not optimizer.state and _is_state_initialization_step(caller):
             return
         if self._gossip.workers > 1 and (kwargs.get("closure") or any(a is not None for a in args[1:2])):
             raise ParameterError(
@@ -132,26 +135,30 @@ class Hooks:
                 "call backward() yourself and then step() without a closure; L-BFGS cannot be decentralized",
             )
         self._outermost = caller
-        if self._is_guarded() and not all(
+        if self._skips_nonfinite_gradients() and not all(
             self._gossip.transport.gather_shards(all_finite(get_gradients(optimizer)))
         ):
-            self._skip_update()
+            self._skip_local_update()
         with torch.no_grad():
             self._gossip.before_step()
 
     @_disable_dynamo
-    def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _run_gossip_after_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
         if find_step_frame() is self._outermost:
             self._outermost = None
             with torch.no_grad():
                 self._gossip.after_step()
 
-    def _is_guarded(self) -> bool:
+    def _skips_nonfinite_gradients(self) -> bool:
         first = self._optimizer.param_groups[0]["params"][:1]
         return all(p.device.type == "cpu" for p in first) if self._guard is None else self._guard
 
-    def _skip_update(self) -> None:
-        """Drop the gradients, so that the local step does nothing while the exchange continues."""
+    def _skip_local_update(self) -> None:
+        """Skip this step's local update after a non-finite gradient, by dropping all gradients; averaging
+        with the neighbours continues.
+        """
         drop_gradients(self._optimizer)
         if not self._gossip.skipped:
             logger.warning(
@@ -164,27 +171,31 @@ class Hooks:
 
 
 def install_hooks(gossip: Gossip, model: nn.Module | None, guard: bool | None) -> None:
-    """Register the :class:`Hooks` that make a handle take part in every step of its optimizer."""
-    gossip.bind(model, Hooks(gossip, model, guard).remove)
+    """Register the optimizer and model hooks that run gossip in every optimizer step."""
+    gossip.bind(model, GossipHooks(gossip, model, guard).remove)
 
 
 def find_step_frame() -> FrameType:
-    """Return the frame that called the running step hook."""
+    """Return the stack frame of the ``optimizer.step()`` call that is running the current hook, so that
+    nested calls can be told apart.
+    """
     frame = sys._getframe(2)
     while frame.f_back is not None and frame.f_globals.get("__name__") in _DISABLING:
         frame = frame.f_back
     return frame
 
 
-def _is_initializing_state(frame: FrameType | None) -> bool:
-    """Return whether this is the dummy step in which torch.distributed.checkpoint creates state."""
+def _is_state_initialization_step(frame: FrameType | None) -> bool:
+    """Return whether a stack frame belongs to the dummy optimizer step with which
+    torch.distributed.checkpoint creates optimizer state.
+    """
     while frame is not None and frame.f_code.co_name != "_init_optim_state":
         frame = frame.f_back
     return frame is not None
 
 
 def _is_called_from(frame: FrameType, outer: FrameType) -> bool:
-    """Return whether ``outer`` is among the callers of ``frame``; a step that has raised is not."""
+    """Return whether the stack frame ``outer`` is a direct or indirect caller of ``frame``."""
     below: FrameType | None = frame.f_back
     while below is not None and below is not outer:
         below = below.f_back

@@ -17,10 +17,12 @@ logger = logging.getLogger(__name__)
 
 
 def interrupt_waits(seconds: float) -> None:
-    """Abort the exchanges for which a step has waited at least ``seconds``; call it from another thread."""
+    """Abort the gossip exchanges for which an optimizer step has waited at least ``seconds``, so that a run
+    can save its checkpoint after a stop signal. Call it from another thread.
+    """
     for handle in registry.list_handles():
         since = handle.waiting_since
-        if since is not None and time.monotonic() - since >= seconds and handle.may_give_up:
+        if since is not None and time.monotonic() - since >= seconds and handle.can_abandon_exchanges:
             _interrupt_transport(handle)
 
 
@@ -30,12 +32,13 @@ def _interrupt_transport(handle: Gossip) -> None:
 
 
 def reconcile_rounds(gather: Callable[[Any], list[Any]]) -> None:
-    """Leave the rounds in the same state on all workers, without waiting for any. Collective.
+    """Make all workers agree, after a stop signal, on which pending gossip exchanges are sent and which are
+    abandoned; it does not wait for the exchanges. Collective.
 
     Workers learn of a signal at different times. A round that one has started is started by all, or it would
     never end; one that any has given up is given up by all.
     """
-    handles = registry.number_handles()
+    handles = registry.get_handles_by_id()
     transfers = {(n, k): own for n, handle in handles.items() for k, own in handle.transfers.items()}
     own_started = {key for key, transfer in transfers.items() if not transfer.held}
     started, given_up = zip(*gather((own_started, {n: h.gave_up for n, h in handles.items()})), strict=True)
@@ -43,7 +46,7 @@ def reconcile_rounds(gather: Callable[[Any], list[Any]]) -> None:
         steps = [step for own in given_up if (step := own.get(number)) is not None]
         if steps:
             _interrupt_transport(handle)
-            handle.give_up()
+            handle.abandon_exchanges()
         if steps and handle.worker == 0:
             logger.warning(
                 "The exchange of step %d did not arrive in time after the signal, so the last steps were not "

@@ -22,7 +22,7 @@ from hf_decentral.topology.traffic import count_mean_sent
 logger = logging.getLogger(__name__)
 
 
-class MethodStates:
+class AveragingStates:
     """The averaging method's :class:`State` for each bucket of one optimizer.
 
     Args:
@@ -37,22 +37,25 @@ class MethodStates:
         self._missing = False
 
     @property
-    def needs_average(self) -> bool:
-        """Whether a checkpoint lacked the state, so that workers must average before creating it."""
+    def needs_weight_average(self) -> bool:
+        """Whether the loaded checkpoint had no averaging state, so that the workers must average their
+        weights before new state is created.
+        """
         return self._missing and not self.stateless
 
     @property
     def stateless(self) -> bool:
-        """Whether no method keeps state, so that new buckets need not start from equal weights."""
+        """Whether none of the averaging methods in use keeps state between steps."""
         return all(plan.method.prepare is None for plan in (self._plan, *self._plan.others.values()))
 
     def clear(self) -> None:
-        """Drop all state."""
+        """Drop the averaging state of all buckets."""
         self.states = []
         self._missing = False
 
     def prepare(self, buckets: Buckets) -> None:
-        """Create or validate each bucket's state; creating it needs equal weights on all workers.
+        """Create each bucket's averaging state, or validate a loaded one. Creating it needs equal weights on
+        all workers.
 
         Raises:
             MismatchError: the loaded state belongs to other parameters or to another topology.
@@ -76,7 +79,11 @@ class MethodStates:
             bucket.copy_from_params()
             x, known = bucket.x, set(state)
             state.update(
-                {name: _move_to_bucket(x, item) for name, item in state.items() if isinstance(item, Tensor)}
+                {
+                    name: _move_state_to_bucket_device(x, item)
+                    for name, item in state.items()
+                    if isinstance(item, Tensor)
+                }
             )
             plan.method.prepare(x, plan.topology.repeated() or (), bucket.layout, state)
             if loaded and known and set(state) != known:  # diverged workers cannot start new state
@@ -84,10 +91,12 @@ class MethodStates:
         if not self._workers[0]:
             for rule in {bucket.rule for bucket in buckets}:
                 pairs = zip(buckets, self.states, strict=True)
-                _warn_if_larger(self._plan.for_rule(rule), [pair for pair in pairs if pair[0].rule == rule])
+                _warn_if_compression_sends_more(
+                    self._plan.for_rule(rule), [pair for pair in pairs if pair[0].rule == rule]
+                )
 
     def reset(self, buckets: Buckets) -> None:
-        """Replace the state by a new one, after the workers' weights were made equal."""
+        """Recreate each bucket's averaging state; call it after the workers' weights were made equal."""
         self.clear()
         self.prepare(buckets)
 
@@ -104,8 +113,8 @@ class MethodStates:
         ]
 
 
-def _warn_if_larger(plan: Plan, buckets: Sequence[tuple[Bucket, State]]) -> None:
-    """Warn if the messages of a round take more bytes than the parameters themselves would."""
+def _warn_if_compression_sends_more(plan: Plan, buckets: Sequence[tuple[Bucket, State]]) -> None:
+    """Warn if compressed gossip would send more bytes per round than uncompressed averaging."""
     message, parameter_bytes = plan.method.message, sum(bucket.x[0].nbytes for bucket, _ in buckets)
     active = plan.topology.active()
     if message is None or parameter_bytes < SMALL_BUCKET_BYTES or not active:
@@ -114,11 +123,11 @@ def _warn_if_larger(plan: Plan, buckets: Sequence[tuple[Bucket, State]]) -> None
     compressed = message_bytes * count_mean_sent(plan.topology, active, coded=True)
     plain = parameter_bytes * count_mean_sent(plan.topology, active)
     if compressed > plain:
-        _log_larger_messages(plan.averaging, plan.topology.name, compressed / 1e6, plain / 1e6)
+        _log_compression_overhead(plan.averaging, plan.topology.name, compressed / 1e6, plain / 1e6)
 
 
 @cache
-def _log_larger_messages(averaging: str, topology: str, compressed: float, plain: float) -> None:
+def _log_compression_overhead(averaging: str, topology: str, compressed: float, plain: float) -> None:
     logger.warning(
         "averaging %r with topology %r sends %.3g MB per worker and round, where 'plain' would send %.3g MB: "
         "compressed messages cannot be summed in transit, so a worker sends one to each neighbour. Use "
@@ -130,21 +139,29 @@ def _log_larger_messages(averaging: str, topology: str, compressed: float, plain
     )
 
 
-def _move_to_bucket(x: Tensor, item: Tensor) -> Tensor:
-    """Return a state tensor on the device of its bucket, after checking its shape."""
-    directions = item.dim() == 3 and len(item) == len(x)  # the method checks their other axes
-    if not directions and item.shape != x.shape and item.shape != (len(x), x.shape[1] + 1):
-        raise checkpoint_mismatch_error(f"a bucket of {list(item.shape)}", f"one of {list(x.shape)}")
-    return item.to(x.device)
+def _move_state_to_bucket_device(flat_params: Tensor, tensor: Tensor) -> Tensor:
+    """Move a loaded tensor of averaging state to the device of ``flat_params``, its bucket's flat parameters,
+    after checking that their shapes fit.
+    """
+    directions = tensor.dim() == 3 and len(tensor) == len(flat_params)  # the method checks their other axes
+    if (
+        not directions
+        and tensor.shape != flat_params.shape
+        and tensor.shape != (len(flat_params), flat_params.shape[1] + 1)
+    ):
+        raise checkpoint_mismatch_error(
+            f"a bucket of {list(tensor.shape)}", f"one of {list(flat_params.shape)}"
+        )
+    return tensor.to(flat_params.device)
 
 
-class WeightLoads:
+class WeightLoadDetector:
     """Detects whether ``model.load_state_dict`` has replaced the weights between two steps.
 
     It compares checksums, so weights that are swapped out and back count as unchanged.
 
     Args:
-        restored: the result of :meth:`find_replaced` in the optimizer state that was just loaded.
+        restored: the result of :meth:`find_replaced_buckets` in the optimizer state that was just loaded.
             Weights that are loaded before the next step then belong to that state.
     """
 
@@ -157,8 +174,10 @@ class WeightLoads:
         if self._restored is None and not self._before:
             self._before = [(bucket, _compute_checksum(bucket)) for bucket in buckets]
 
-    def find_replaced(self) -> list[int]:
-        """Return the indices of the buckets whose weights differ from those before the first load."""
+    def find_replaced_buckets(self) -> list[int]:
+        """Return the indices of the buckets whose weights ``model.load_state_dict`` has changed since their
+        checksums were recorded.
+        """
         return self._restored or [
             k for k, (b, before) in enumerate(self._before) if _compute_checksum(b) != before
         ]

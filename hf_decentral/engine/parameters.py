@@ -33,7 +33,9 @@ def to_local(tensor: Tensor) -> Tensor:
 
 
 def count_copies(p: Tensor, shard_count: int) -> int:
-    """Return how many of a worker's ``shard_count`` processes hold the same shard of a parameter."""
+    """Return how many processes of a sharded worker hold identical data of a parameter: 1 if it is fully
+    sharded, ``shard_count`` (the processes per worker) if it is replicated.
+    """
     if not is_dtensor(p):
         return shard_count
     sharded_axes = [axis for axis, placement in enumerate(p.placements) if not placement.is_replicate()]
@@ -68,7 +70,7 @@ def get_params(optimizer: Optimizer) -> list[Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def get_trainable(optimizer: Optimizer) -> list[Tensor]:
+def get_trainable_params(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters that an optimizer trains and averages, in the same order on every worker."""
     return [p for p in get_params(optimizer) if p.requires_grad and not is_worker_local(p)]
 
@@ -79,10 +81,12 @@ def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> li
     return [model for model in models if any(id(p) in own for p in model.parameters())]
 
 
-def count_trained_bytes(optimizer: Optimizer, widest: int = _MAX_ELEMENT_BYTES) -> int:
-    """Return the local bytes of the trainable parameters, counting at most ``widest`` per element."""
+def count_trained_bytes(optimizer: Optimizer, max_element_bytes: int = _MAX_ELEMENT_BYTES) -> int:
+    """Return the bytes of an optimizer's trainable parameters on this process, counting at most
+    ``max_element_bytes`` per element.
+    """
     params = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    return sum(to_local(p).numel() * min(p.element_size(), widest) for p in params)
+    return sum(to_local(p).numel() * min(p.element_size(), max_element_bytes) for p in params)
 
 
 def get_gradients(optimizer: Optimizer) -> list[Tensor]:

@@ -28,7 +28,8 @@ def make_plan(
     bucket_mb: float,
     delay: int | None = None,
 ) -> Plan:
-    """Return the plan for a topology, an order and an averaging method, each given by name.
+    """Build and validate the gossip :class:`Plan` for a topology, an order of averaging and local step, and
+    an averaging method.
 
     Raises:
         SettingsError, TopologyError: a setting is invalid, or the settings are incompatible.
@@ -50,11 +51,11 @@ def make_plan(
         check_for_gossip(name)
     plan = Plan(topology, averaging, methods.build(method), Order(order), bucket_mb, delay, rules)
     _check_plan(plan)
-    return _add_rule_plans(plan)
+    return _add_per_rule_subplans(plan)
 
 
 def _check_plan(plan: Plan) -> None:
-    """Check that the topology, method, order and delay are compatible."""
+    """Check that a gossip plan's topology, averaging method, step order and delay are compatible."""
     if plan.method.repeats and plan.topology.repeated() is None:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, whose rounds do "
@@ -67,8 +68,10 @@ def _check_plan(plan: Plan) -> None:
         _check_delay(plan, plan.delay)
 
 
-def _add_rule_plans(plan: Plan) -> Plan:
-    """Return the plan with a sub-plan for each rule whose parameters are averaged."""
+def _add_per_rule_subplans(plan: Plan) -> Plan:
+    """Return a gossip plan extended by one sub-plan for each per-parameter averaging rule (such as ``*.bias:
+    int8``); rules that keep parameters local get none.
+    """
     others: dict[int, Plan] = {}
     for number, rule in enumerate(plan.rules, 1):
         if rule.steps > 1 and plan.topology.least:
@@ -94,7 +97,9 @@ def _add_rule_plans(plan: Plan) -> Plan:
 
 
 def _check_delay(plan: Plan, delay: int) -> None:
-    """Check that the delay suits the order and the method, and that each round ends before the next."""
+    """Check that an exchange may stay in flight for ``delay`` steps: the plan's step order and averaging
+    method must allow it, and each exchange must end before the next begins.
+    """
     order, topology = plan.order, plan.topology
     least, most = order.least_delay, " and no more" if plan.order is Order.CTA else " or more"
     if not isinstance(delay, int) or delay < least or (order is Order.CTA and delay):

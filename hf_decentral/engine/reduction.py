@@ -30,7 +30,7 @@ from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.quantizer import Quantizer, make_quantizer
 from hf_decentral.codecs.tiles import Chunk, Shapes
 from hf_decentral.errors import CheckpointError, SettingsError, unknown_name
-from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps, run_in_memory
+from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps, simulate_collectives
 
 logger = logging.getLogger(__name__)
 # Shared by all chunks of one shape, so that it is compiled and checked once.
@@ -44,15 +44,18 @@ def _announce_compiling() -> None:
         logger.warning("Compiling the quantizer. That can take a minute, and less once torch has cached it.")
 
 
-def get_bits(code: str) -> int:
-    """Return a format's bits per element, or raise a :class:`SettingsError` for an unknown name."""
-    if code not in QUANTIZED:
-        raise unknown_name("averaging for All-Reduce", code, QUANTIZED)
-    return QUANTIZED[code]
+def get_bits_per_element(format_name: str) -> int:
+    """Return the bits per element of a quantized gradient format, such as 4 for ``"int4"``; raise a
+    :class:`SettingsError` for an unknown name.
+    """
+    if format_name not in QUANTIZED:
+        raise unknown_name("averaging for All-Reduce", format_name, QUANTIZED)
+    return QUANTIZED[format_name]
 
 
 class Reduction:
-    """One worker's state and arithmetic for averaging a fixed set of gradients; the module has a map.
+    """One worker's side of the quantized All-Reduce for a fixed set of gradients: it splits them into chunks,
+    quantizes and sums them, and keeps the error-feedback residuals.
 
     Args:
         shapes: the gradients' shapes, by name.
@@ -97,7 +100,9 @@ class Reduction:
         self._unchecked = {part.name for p in self.chunks if p.rank for part in p.parts}
 
     def warn_if_masked(self, name: str, parameter: Tensor, gradient: Tensor) -> None:
-        """Warn once if a hook zeroes single gradients, as for pruning: below 4 bits no level is zero."""
+        """Warn once if a backward hook seems to mask a parameter's gradient, as for pruning, since
+        quantization below 4 bits does not preserve zeros.
+        """
         if name not in self._unchecked or not parameter._backward_hooks:
             return
         self._unchecked.remove(name)
@@ -112,7 +117,9 @@ class Reduction:
             )
 
     def compile_quantizers(self) -> bool:
-        """Compile the quantizers; return False if one stays eager, for lack of a compiler that works."""
+        """Compile the quantizers with torch.compile; return False if any stays eager because no compiler
+        works.
+        """
         fused = True
         for chunk, quantizer in self._quantizers.items():
             hosts, shard = self._residuals[chunk].shape[:2]
@@ -124,7 +131,9 @@ class Reduction:
         return fused
 
     def steps(self, chunk: Chunk, gradients: Mapping[str, Tensor]) -> Steps:
-        """Yield the collectives that replace one chunk of the flat gradients by its mean over the workers."""
+        """Average one chunk of the gradients over the workers, as a generator that yields each collective to
+        run and is sent its result.
+        """
         _, hosts, _, workers_per_host = self._position
         quantizer = self._quantizers.get(chunk)
         tiles = chunk.gather(gradients, torch.float32)
@@ -133,9 +142,11 @@ class Reduction:
         if quantizer is None:
             message = _sum_over_senders((yield Exchange(Hop.SCATTER, tiles)), hosts)
         else:
-            own, message = self._encode_shards(chunk, tiles)
+            own, message = self._quantize_outgoing_shards(chunk, tiles)
             del tiles  # a chunk in flight holds only its messages and its own shard
-            message = self._encode_sum(chunk, own, (yield Exchange(Hop.SCATTER, message, (own,))))
+            message = self._sum_and_quantize_own_shard(
+                chunk, own, (yield Exchange(Hop.SCATTER, message, (own,)))
+            )
             del own
         message = yield Exchange(Hop.GATHER, message)
         if workers_per_host > 1:
@@ -144,33 +155,39 @@ class Reduction:
         weight = 1 / self._workers
         chunk.scatter(quantizer.decode(message, weight) if quantizer else message * weight, gradients)
 
-    def _encode_shards(self, chunk: Chunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
-        """Return this host's shard unquantized, and the message with a quantized shard for each host."""
+    def _quantize_outgoing_shards(self, chunk: Chunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
+        """Prepare a gradient chunk for the reduce-scatter between hosts: return the shard that this host
+        sums, unquantized, and the message with a quantized shard for each other host.
+        """
         host, residual = self._position.host, self._residuals[chunk]
         shards = tiles.view_as(residual)
         own = shards[host].clone()
         shards[host] = shards[-1]
-        message = self._encode(chunk, shards[:-1].flatten(0, 1), slice(-1))
+        message = self._quantize_with_residuals(chunk, shards[:-1].flatten(0, 1), slice(-1))
         # The last host's part goes back to its place. The part for this host is never read.
         last = min(host, len(shards) - 2) * len(own)
         return own, torch.cat([message, message[last : last + len(own)]])
 
-    def _encode_sum(self, chunk: Chunk, own: Tensor, received: Tensor) -> Tensor:
-        """Sum this host's shard over all hosts, and return it quantized."""
+    def _sum_and_quantize_own_shard(self, chunk: Chunk, own: Tensor, received: Tensor) -> Tensor:
+        """Add the quantized shards received from the other hosts to this host's own shard of a gradient
+        chunk, and return the sum quantized.
+        """
         host, hosts, *_ = self._position
         quantizer, parts = self._quantizers[chunk], torch.unflatten(received, 0, (hosts, -1))
         parts[host] = parts[-1]
         others = _sum_over_senders(quantizer.decode(parts[:-1].flatten(0, 1)), hosts - 1)
-        return self._encode(chunk, others.add_(own), slice(-1, None))
+        return self._quantize_with_residuals(chunk, others.add_(own), slice(-1, None))
 
-    def _encode(self, chunk: Chunk, tiles: Tensor, shards: slice) -> Tensor:
+    def _quantize_with_residuals(self, chunk: Chunk, tiles: Tensor, shards: slice) -> Tensor:
         state = [
             kept[chunk][shards].flatten(0, 1) for kept in (self._residuals, self._norms) if chunk in kept
         ]
         return self._quantizers[chunk].encode(tiles, *state)
 
     def end_step(self, checksums: Tensor) -> None:
-        """Drop the residuals if any of the model's checksums is not finite: that step is skipped."""
+        """Finish a step's reduction: zero the error-feedback residuals if any of ``checksums`` (sums over the
+        averaged gradients) is not finite, since the optimizer skips such a step.
+        """
         overflow = ~checksums.sum().isfinite()
         if not overflow.is_cpu or overflow:  # asking an accelerator would stall the host
             for kept in (*self._residuals.values(), *self._norms.values()):
@@ -178,20 +195,24 @@ class Reduction:
         self.checksum.zero_()
 
     def copy_residuals(self) -> dict[str, Tensor]:
-        """Return a flat copy of each gradient's residual; below 4 bits also of its tiles' norms."""
+        """Return a flat copy of each gradient's error-feedback residual by name. Below 4 bits it also has the
+        last gradient norm of each tile (a block that is quantized together).
+        """
         flat = {name: self.checksum.new_zeros(size) for name, size in self.sizes.items()}
         for chunk, residual in self._residuals.items():
-            chunk.scatter(self._expand_to_host(residual), flat)
+            chunk.scatter(self._expand_to_chunk_layout(residual), flat)
         for chunk, norms in self._norms.items():
             flat |= {
-                key: x.clone() for key, x in _split_norms_by_part(chunk, self._expand_to_host(norms)).items()
+                key: x.clone()
+                for key, x in _split_norms_by_parameter(chunk, self._expand_to_chunk_layout(norms)).items()
             }
         return flat
 
-    def load(self, residuals: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Replace the residuals, and return those that do not belong to this reduction.
+    def load_residuals(self, residuals: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Load the error-feedback residuals from a checkpoint, and return the entries that this reduction
+        does not use.
 
-        Those are the residuals of another parameter, or of elements that this worker does not quantize.
+        These are the residuals of other parameters, or of elements that this worker does not quantize.
 
         Raises:
             CheckpointError: a residual of another size than its parameter.
@@ -207,38 +228,43 @@ class Reduction:
             flat[name].copy_(residuals[name].flatten())
         for chunk, residual in self._residuals.items():
             tiles = chunk.gather(flat, residual.dtype).view(-1, *residual.shape)
-            residual.copy_(self._swap_own_shard(tiles[self._position.local]))
+            residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
             tiles[self._position.local] = 0.0
             chunk.scatter(tiles, flat)
-        self._load_norms(residuals)
+        self._load_tile_norms(residuals)
         rest = {key: flat.get(key, x) for key, x in residuals.items() if parse_norms_key(key) not in flat}
         return {name: residual for name, residual in rest.items() if name not in flat or residual.any()}
 
-    def _load_norms(self, saved: Mapping[str, Tensor]) -> None:
-        """Restore the tiles' gradient norms; for a part that was tiled differently, use its residual's
-        norm."""
+    def _load_tile_norms(self, saved: Mapping[str, Tensor]) -> None:
+        """Restore the saved gradient norm of each tile (a block that is quantized together). Where the
+        checkpoint was tiled differently, use the norm of the tile's residual instead.
+        """
         for chunk, own in self._norms.items():
             estimate = torch.linalg.vector_norm(self._residuals[chunk], dim=(2, 3), keepdim=True)
-            norms = self._expand_to_host(estimate)
-            for key, part in _split_norms_by_part(chunk, norms).items():
+            norms = self._expand_to_chunk_layout(estimate)
+            for key, part in _split_norms_by_parameter(chunk, norms).items():
                 if key in saved:
                     part.copy_(saved[key])
-            own.copy_(self._swap_own_shard(norms[self._position.local]))
+            own.copy_(self._swap_own_and_last_shard(norms[self._position.local]))
 
-    def _expand_to_host(self, own: Tensor) -> Tensor:
-        """Return this worker's per-tile state in chunk order, with zeros for the host's other workers."""
+    def _expand_to_chunk_layout(self, own: Tensor) -> Tensor:
+        """Expand this worker's quantization state (residuals or norms) to the layout of a whole gradient
+        chunk, with zeros for what the host's other workers hold.
+        """
         tiles = own.new_zeros(self._position.workers_per_host, *own.shape)
-        tiles[self._position.local] = self._swap_own_shard(own)
+        tiles[self._position.local] = self._swap_own_and_last_shard(own)
         return tiles
 
-    def _swap_own_shard(self, shards: Tensor) -> Tensor:
+    def _swap_own_and_last_shard(self, shards: Tensor) -> Tensor:
         order, host = list(range(len(shards))), self._position.host
         order[host], order[-1] = order[-1], order[host]
         return shards[order]
 
 
-def _split_norms_by_part(chunk: Chunk, norms: Tensor) -> dict[str, Tensor]:
-    """Return views of a chunk's norms, keyed by each part's position, which FSDP2 may change in any step."""
+def _split_norms_by_parameter(chunk: Chunk, norms: Tensor) -> dict[str, Tensor]:
+    """Split a gradient chunk's per-tile norms into one view for each parameter slice in it, by checkpoint
+    key. The key includes the slice's position, which FSDP2 may change in any step.
+    """
     return {
         f"{part.name}:{part.first},{span.start}-{span.stop} of {chunk.shape}:norms": norms.view(-1)[span]
         for part, span in chunk.spans()
@@ -246,7 +272,9 @@ def _split_norms_by_part(chunk: Chunk, norms: Tensor) -> dict[str, Tensor]:
 
 
 def parse_norms_key(key: str) -> str | None:
-    """Return the parameter name in a state key of tile norms; None for any other key."""
+    """Return the parameter name from a checkpoint key of saved gradient norms (``name:...:norms``); None for
+    any other key.
+    """
     return key.rsplit(":", 2)[0] if key.endswith(":norms") else None
 
 
@@ -255,7 +283,8 @@ def _sum_over_senders(received: Tensor, senders: int) -> Tensor:
 
 
 class SimulatedAllReduce:
-    """The quantized All-Reduce for workers in one process, bitwise equal to that of one host per worker.
+    """A simulation of the quantized All-Reduce for workers in one process. Its results are bitwise equal to
+    those of a real run with one worker per host.
 
     Args:
         code: the format, as for ``QuantizedAllReduce``.
@@ -269,14 +298,17 @@ class SimulatedAllReduce:
         named = list(parameters)[::-1]
         shapes, like = {name: tensor.shape[1:] for name, tensor in named}, named[0][1]
         self.workers = [
-            Reduction(shapes, get_bits(code), Position(w, len(like)), like.device) for w in range(len(like))
+            Reduction(shapes, get_bits_per_element(code), Position(w, len(like)), like.device)
+            for w in range(len(like))
         ]
 
     @torch.no_grad()
     def reduce_(self, gradients: Mapping[str, Tensor]) -> None:
-        """Replace each row of the contiguous gradients ``[W, *shape]`` by the mean."""
+        """Average stacked gradients over the workers, in place; each is contiguous, ``[workers, *shape]``."""
         rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
         for chunk in self.workers[0].chunks:
-            run_in_memory([worker.steps(chunk, own) for worker, own in zip(self.workers, rows, strict=True)])
+            simulate_collectives(
+                [worker.steps(chunk, own) for worker, own in zip(self.workers, rows, strict=True)]
+            )
         for worker in self.workers:
             worker.end_step(worker.checksum)

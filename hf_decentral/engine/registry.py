@@ -26,27 +26,29 @@ _handles: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 
 def register(handle: Any) -> None:
-    """Add a handle to the registry, without keeping it alive."""
+    """Add a :class:`Gossip` handle to this process's registry, without keeping it alive."""
     _handles[handle] = next(_serial)
 
 
 def unregister(handle: Any) -> None:
-    """Remove a handle from the registry."""
+    """Remove a :class:`Gossip` handle from this process's registry."""
     _handles.pop(handle, None)
 
 
 def list_handles() -> list[Any]:
-    """Return all handles, oldest first."""
+    """Return the :class:`Gossip` handles of all decentralized optimizers in this process, oldest first."""
     return sorted(_handles, key=_handles.__getitem__)
 
 
-def number_handles() -> dict[int, Any]:
-    """Return all handles, oldest first, keyed by a number that is the same on every worker."""
+def get_handles_by_id() -> dict[int, Any]:
+    """Return this process's :class:`Gossip` handles by creation number, which is the same on every worker."""
     return {_handles[handle]: handle for handle in list_handles()}
 
 
 def find_handle(optimizer: Any) -> Any:
-    """Return an optimizer's handle, also through wrappers that keep it as ``.optimizer``; else None."""
+    """Return an optimizer's :class:`Gossip` handle, or None if it is not decentralized. Wrappers that keep
+    the optimizer as ``.optimizer`` are accepted too.
+    """
     while optimizer is not None:
         if (handle := getattr(optimizer, HANDLE, None)) is not None:
             return handle
@@ -55,13 +57,17 @@ def find_handle(optimizer: Any) -> Any:
 
 
 def notify_rules_changed() -> None:
-    """Make every handle check at its next step which parameters it exchanges."""
+    """Make every decentralized optimizer recheck at its next step which parameters it averages, after the
+    per-parameter averaging rules have changed.
+    """
     for handle in list_handles():
-        handle.invalidate_parameters()
+        handle.invalidate_parameter_cache()
 
 
 def _close_at_exit() -> None:
-    """Wait for the last round, and tell the other workers that this process ends normally."""
+    """Wait at interpreter exit for the last gossip exchange, and tell the other workers that this process
+    ends normally.
+    """
     if getattr(sys, "last_type", None) is not None or not dist.is_initialized():
         return  # after an exception the others must see a failure, not a normal end
     # Skip handles that have failed, and those that a forked child has inherited.

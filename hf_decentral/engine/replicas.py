@@ -20,7 +20,7 @@ _NOT_FINITE = 1e30
 
 
 class Drift(NamedTuple):
-    """How replicas differ from the first one.
+    """The result of a comparison that found replicas whose weights differ from the first replica's.
 
     Attributes:
         replicas: those that differ by more than rounding.
@@ -36,13 +36,17 @@ class Drift(NamedTuple):
 
 
 def is_check_due(step: int) -> bool:
-    """Return whether to compare the replicas in this step. Early checks find a wrong setup."""
+    """Return whether to compare the replicas' weights in this step: periodically, and a few times early on to
+    catch a wrong setup.
+    """
     return step in _EARLY_CHECKS or (step > 0 and step % _CHECK_EVERY == 0)
 
 
 @torch.no_grad()
 def compute_fingerprints(params: Iterable[Tensor]) -> Tensor:
-    """Return each parameter's norm and the sums of its parts, as ``[parameters, 1 + parts]`` on the CPU."""
+    """Return a small fingerprint of each parameter for comparing replicas: its norm and the sums of equal
+    slices of it, as ``[parameters, 1 + slices]`` on the CPU.
+    """
     rows = []
     for p in map(to_local, params):
         parts = (torch.view_as_real(p) if p.is_complex() else p).reshape(-1).tensor_split(_PARTS)
@@ -55,7 +59,9 @@ def compute_fingerprints(params: Iterable[Tensor]) -> Tensor:
 
 
 def find_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tensor]) -> Drift | None:
-    """Compare the fingerprints of all replicas with the first; return None if they agree to rounding."""
+    """Return which replicas and parameters differ from the first replica, judged by each replica's parameter
+    fingerprints; None if all agree up to rounding.
+    """
     every = torch.stack(list(fingerprints))  # [replicas, parameters, 1 + parts]
     norms = every[:, :, 0].amax(0).clamp_(min=torch.finfo(every.dtype).tiny)
     distances = (every - every[0]).norm(dim=2) / norms

@@ -24,8 +24,9 @@ from hf_decentral.transport.combine import HALF_DTYPES
 SKETCH_WIDTH = 256
 
 
-class Schedule:
-    """Chooses each step's round from an estimate of the consensus distance.
+class ConsensusSchedule:
+    """Decides in each step whether the workers gossip, from an estimate of how far their parameters are apart
+    (the consensus distance).
 
     Args:
         topology: its next round runs in each step in which the distance is at least ``topology.least``.
@@ -49,9 +50,11 @@ class Schedule:
         self.distance = 0.0
 
     def __call__(self, step: int) -> Round:
-        """Decide and return the round of a step. Steps must come in order, and may repeat."""
+        """Return the gossip round for a step: the topology's next one, or an idle one while the workers are
+        close. Steps must come in order, and may repeat.
+        """
         if step != self._step:
-            self.read_estimate()
+            self.wait_for_distance_estimate()
             # Written so that a distance of NaN triggers a round.
             idle = self.distance < self._topology.least
             self._before = self._rounds_begun, self.distance
@@ -60,36 +63,47 @@ class Schedule:
             self._step = step
         return self._round
 
-    def peek(self, step: int) -> Round:
-        """Return a step's round if it is decided, else the topology's next round, without deciding."""
+    def peek_round(self, step: int) -> Round:
+        """Return the gossip round already chosen for a step, or else the topology's next round, without
+        advancing the schedule.
+        """
         return self._round if step == self._step else self._topology(self._rounds_begun)
 
     @torch.no_grad()
-    def start_estimate(self, flats: Sequence[Tensor], step: int, copies: Sequence[int] = ()) -> None:
-        """Start estimating the consensus distance from this process's buckets ``[W, P]``.
+    def start_distance_estimate(
+        self, flat_buckets: Sequence[Tensor], step: int, copies: Sequence[int] = ()
+    ) -> None:
+        """Start estimating the consensus distance in the background, from this process's flat parameter
+        buckets, each ``[local workers, elements]``.
 
         Args:
             step: the step whose round has just begun.
             copies: how many processes of this worker hold each bucket; one by default.
         """
-        if not flats:
+        if not flat_buckets:
             return
-        self.read_estimate()
-        if self._sketch is None or self._sketch.device != flats[0].device:
-            self._sketch = flats[0].new_empty((len(flats[0]), SKETCH_WIDTH + 1), dtype=torch.float64)
+        self.wait_for_distance_estimate()
+        if self._sketch is None or self._sketch.device != flat_buckets[0].device:
+            self._sketch = flat_buckets[0].new_empty(
+                (len(flat_buckets[0]), SKETCH_WIDTH + 1), dtype=torch.float64
+            )
         sketch = self._sketch.zero_()
-        for number, (x, count) in enumerate(zip(flats, copies or [1] * len(flats), strict=True)):
+        for number, (x, count) in enumerate(
+            zip(flat_buckets, copies or [1] * len(flat_buckets), strict=True)
+        ):
             self._sketcher.add(x, number, sketch[:, :SKETCH_WIDTH], count**-0.5)
         sketch[:, SKETCH_WIDTH] = sketch[:, :SKETCH_WIDTH].square().sum(1)
-        self._pending = self._transport.start(Send(self._mean, sketch), step, len(flats))
+        self._pending = self._transport.start(Send(self._mean, sketch), step, len(flat_buckets))
 
     def wait(self) -> None:
-        """Wait until the sketch is no longer in flight."""
+        """Wait until the messages that estimate the consensus distance are sent and received."""
         if self._pending is not None:
             self._pending.settle()
 
     def state_dict(self, step: int, combined: bool) -> dict[str, Any]:
-        """Return the state for a checkpoint; the round of ``step`` is repeated unless it was combined."""
+        """Return the number of gossip rounds and the distance estimate, for a checkpoint. Unless the round of
+        ``step`` is already applied (``combined``), a resumed run decides it again.
+        """
         again = not combined and step == self._step
         begun, distance = self._before if again else (self._rounds_begun, self.distance)
         return {"rounds": begun, "distance": distance}
@@ -103,8 +117,8 @@ class Schedule:
         self.distance = float(state.get("distance", 0.0))
         self._before = self._rounds_begun, self.distance
 
-    def read_estimate(self) -> None:
-        """Wait for the latest estimate, and store it in ``distance``."""
+    def wait_for_distance_estimate(self) -> None:
+        """Wait for the pending estimate of the consensus distance, and store it in ``distance``."""
         if self._pending is not None:
             mean = self._pending.result()[0]
             self._pending = None
@@ -114,19 +128,23 @@ class Schedule:
 
 
 class Sketcher:
-    """A random projection whose signs depend only on a tensor's index, so all processes draw the same."""
+    """Projects flat parameters to a short vector with random signs, to estimate distances between workers
+    cheaply. The signs depend only on a tensor's index, so all processes draw the same.
+    """
 
     def __init__(self) -> None:
         self._signs: dict[int, Tensor] = {}
 
-    def add(self, x: Tensor, number: int, sketch: Tensor, factor: float) -> None:
-        """Add the projection of ``x [W, P]``, times a factor, to ``sketch [W, SKETCH_WIDTH]``."""
+    def add(self, x: Tensor, tensor_index: int, sketch: Tensor, factor: float) -> None:
+        """Add ``factor`` times the random projection of flat parameters ``x [workers, elements]`` to ``sketch
+        [workers, SKETCH_WIDTH]``; ``tensor_index`` is the tensor's index, which seeds the signs.
+        """
         x = _to_real(x)
         rows, whole = x.shape[1] // SKETCH_WIDTH, x.shape[1] // SKETCH_WIDTH * SKETCH_WIDTH
-        signs = self._signs.get(number)
+        signs = self._signs.get(tensor_index)
         if signs is None or len(signs) != rows + 1 or signs.device != x.device or signs.dtype != x.dtype:
-            drawn = torch.randint(0, 2, (rows + 1,), generator=torch.Generator().manual_seed(number))
-            signs = self._signs[number] = (2 * drawn - 1).to(x)
+            drawn = torch.randint(0, 2, (rows + 1,), generator=torch.Generator().manual_seed(tensor_index))
+            signs = self._signs[tensor_index] = (2 * drawn - 1).to(x)
         for own, out in zip(x, sketch, strict=True):
             if rows:
                 out += factor * (signs[:rows] @ own[:whole].view(rows, SKETCH_WIDTH)).to(out.device)

@@ -12,7 +12,7 @@
 ``hooks.py`` calls 1 and 2 before ``optimizer.step()``, and 4 after it. The orders ``"atc"`` and ``"cta"`` run
 4, 1 and 2 without a pause, after the local step or before the forward pass.
 
-For each bucket, the averaging method's generator yields a ``Send``, ``bucket.Transfer`` passes it to the
+For each bucket, the averaging method's generator yields a ``Send``, ``bucket.py`` passes it to the
 transport, and the generator gets the weighted sum back. A worker sends one message per bucket and neighbour;
 a mean over three or more workers, or over all, is one All-Reduce. A worker waits only for its neighbours.
 """
@@ -36,11 +36,11 @@ from hf_decentral.engine import consensus, registry, stopping
 from hf_decentral.engine.bucket import Bucket, Buckets, Transfer
 from hf_decentral.engine.checks import Describe, check_parameters
 from hf_decentral.engine.gradients import LearningRates, correct_gradients
-from hf_decentral.engine.handshake import build_on_all_ranks, describe_parameters, make_equal
-from hf_decentral.engine.method_state import MethodStates, WeightLoads
-from hf_decentral.engine.parameters import get_params, get_trainable, reshard
+from hf_decentral.engine.handshake import broadcast_from_first_worker, build_on_all_ranks, describe_parameters
+from hf_decentral.engine.method_state import AveragingStates, WeightLoadDetector
+from hf_decentral.engine.parameters import get_params, get_trainable_params, reshard
 from hf_decentral.engine.plan import make_overlap_error
-from hf_decentral.engine.schedule import Schedule
+from hf_decentral.engine.schedule import ConsensusSchedule
 from hf_decentral.errors import LaunchError, ParameterError, PeerLost
 from hf_decentral.rounds import Order, Round
 from hf_decentral.transport import Processes, Transport
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
 
 
-class Phase(Enum):
-    """The progress of the current step's round."""
+class ExchangePhase(Enum):
+    """How far the current step's gossip exchange has got: not started, in flight, or applied."""
 
     READY = "the round has not begun"
     IN_FLIGHT = "it is being sent"
@@ -58,7 +58,8 @@ class Phase(Enum):
 
 
 class GossipStep:
-    """The phases of a gossip step; the base class of :class:`~hf_decentral.engine.Gossip`.
+    """Runs gossip around an optimizer's step: sends the parameters, waits for the neighbours' and averages
+    them. The base class of :class:`~hf_decentral.engine.Gossip`.
 
     A failed exchange ends the run, except after a signal: then the remaining steps are local, so that the
     checkpoint is still written.
@@ -73,7 +74,7 @@ class GossipStep:
         step: optimizer steps taken; also the number of the round that averages the current parameters.
         skipped: local updates that were dropped because a gradient was not finite.
         overflowed: whether GradScaler dropped this worker's update in the last step.
-        loss: the latest loss of each local worker, ``[W]``, for the methods that use it. Each process of a
+        loss: the latest loss of each local worker, for the methods that use it. Each process of a
             worker sets the loss of its own batch, and their mean is used.
         named: the model whose parameter names the averaging rules refer to; None without rules.
         lost: the error of a failed exchange; every later wait raises it again.
@@ -91,7 +92,7 @@ class GossipStep:
         self.gave_up: int | None = None
         self.waiting_since: float | None = None
         self._rates = LearningRates(optimizer)
-        self._phase = Phase.READY
+        self._phase = ExchangePhase.READY
         self._buckets: Buckets | None = None
         self._checked: list[Tensor] | None = None  # what required gradients when the buckets last matched
         self._synchronized: dict[int, Tensor] = {}
@@ -101,17 +102,19 @@ class GossipStep:
         self.set_plan(plan)
 
     def set_plan(self, plan: Plan) -> None:
-        """Use a plan from now on; to change it during training, call ``attach.replan``."""
+        """Set the gossip plan (topology, averaging method and order) without synchronizing the workers;
+        during training call ``attach.replan`` instead.
+        """
         self.plan = plan
         self._is_alone = self.workers == 1 and not plan.method.single
-        self._schedule = Schedule(plan.topology, self.transport) if plan.topology.least else None
+        self._schedule = ConsensusSchedule(plan.topology, self.transport) if plan.topology.least else None
         # One period of rounds by rule, so that a step only looks its round up.
         plans = {0: plan, **plan.others}
         self._periods = {rule: own.topology.rounds() for rule, own in plans.items() if own.topology.period}
         # A round may start late or be dropped, unless its start changes the weights or the schedule.
         self._can_stop_early = not any(own.method.scales or own.topology.least for own in plans.values())
-        self._states = MethodStates(plan, self.transport.local)
-        self._loads: WeightLoads | None = None
+        self._states = AveragingStates(plan, self.transport.local)
+        self._loads: WeightLoadDetector | None = None
         if self._buckets is not None:
             self._states.prepare(self._buckets)
 
@@ -128,12 +131,14 @@ class GossipStep:
     # ---- what the hooks call ----
 
     def before_step(self) -> None:
-        """Finish and combine the round, so that the local step starts from the average."""
+        """Prepare the optimizer's update: average the parameters with the neighbours' (unless the order is
+        adapt-then-combine), and let the averaging method correct the gradients.
+        """
         self._check_can_step()
         if self._is_alone:
             return
         self._resume_after_load()
-        stale = self.plan.order is Order.AWC and self._phase is not Phase.COMBINED
+        stale = self.plan.order is Order.AWC and self._phase is not ExchangePhase.COMBINED
         if self.plan.order is not Order.ATC:
             self.average()
         buckets = self._update_buckets()
@@ -145,35 +150,37 @@ class GossipStep:
         if self._is_alone or self._suspended:
             return
         with torch.inference_mode(False), torch.no_grad():  # training reuses the buffers created here
-            if self._phase is Phase.READY:
+            if self._phase is ExchangePhase.READY:
                 self._update_buckets()
                 self.begin(self.step)
             self.combine()
 
     def after_step(self) -> None:
-        """Begin the next round; adapt-then-combine also finishes and combines it."""
+        """Start sending the updated parameters to the neighbours; in the adapt-then-combine order, also wait
+        for theirs and average.
+        """
         if self._is_alone:
             self.step += 1
         elif self.plan.order is Order.ATC:
             if self.plan.extra_delay:  # apply a delayed round first, since the next may begin in this step
-                self._phase = Phase.IN_FLIGHT
+                self._phase = ExchangePhase.IN_FLIGHT
                 self.combine()
             self.begin(self.step)
             self.combine()
             self.step += 1
-            self._phase = Phase.READY
+            self._phase = ExchangePhase.READY
         else:
             self.begin(self.step + 1)
 
     # ---- finish, combine, begin ----
 
     def finish(self) -> None:
-        """Wait until no message is in flight; the parameters stay unchanged.
+        """Wait until all pending gossip messages are sent and received, without changing the parameters.
 
         Raises:
             PeerLost: a neighbour sent nothing within the deadline.
         """
-        self._prepare_wait(self._buckets or ())
+        self._start_held_transfers_and_wait(self._buckets or ())
         with self._handle_peer_lost():
             for transfer in self.transfers.values():
                 transfer.wait()
@@ -181,35 +188,36 @@ class GossipStep:
                 self._schedule.wait()
 
     def combine(self) -> None:
-        """Apply the exchanges that are due to the parameters, each bucket as soon as it has arrived.
+        """Average the parameters with those received from the neighbours, each bucket as soon as it has
+        arrived. A delayed exchange is applied only once its step is reached.
 
         Raises:
             PeerLost: a neighbour sent nothing within the deadline.
         """
-        if self._phase is not Phase.IN_FLIGHT:
+        if self._phase is not ExchangePhase.IN_FLIGHT:
             return
         plan, buckets, states = self.plan, self._buckets or (), self._states.states
         with torch.inference_mode(False), torch.no_grad():
             if plan.method.informed and plan.order is Order.AWC:  # the round began with an older rate
                 for index, bucket in enumerate(buckets):
-                    states[index].local.rate = self._rates.get_rate(bucket, index, self.step)
+                    states[index].local.rate = self._rates.get_learning_rate(bucket, index, self.step)
             reshard(self._fsdp_modules)
             due = [
                 b
                 for b in buckets
                 if b.in_flight_step is not None and self.step >= b.in_flight_step + plan.extra_delay
             ]
-            self._prepare_wait(due)
+            self._start_held_transfers_and_wait(due)
             with self._handle_peer_lost():
                 for bucket, state in zip(buckets, states, strict=True):
                     if bucket.transfer is not None and bucket in due:
                         bucket.apply(bucket.transfer, state, plan.method.land)
                 if self._schedule is not None:
-                    self._schedule.read_estimate()
-        self._phase = Phase.COMBINED
+                    self._schedule.wait_for_distance_estimate()
+        self._phase = ExchangePhase.COMBINED
 
     def begin(self, step: int) -> None:
-        """Start sending the parameters in the round of ``step``, and return at once."""
+        """Start sending the parameters to this worker's neighbours of ``step``, without waiting."""
         buckets = self._buckets if self._buckets is not None else self._update_buckets()
         with self._handle_peer_lost():
             if self.plan.method.informed and self.loss is not None:
@@ -217,11 +225,15 @@ class GossipStep:
             for index, bucket in enumerate(buckets if self.gave_up is None else ()):
                 self._send_bucket(bucket, index, step)
             if self._schedule is not None:
-                self._schedule.start_estimate([b.x for b in buckets], step, [b.copies for b in buckets])
-        self.step, self._phase = step, Phase.IN_FLIGHT
+                self._schedule.start_distance_estimate(
+                    [b.x for b in buckets], step, [b.copies for b in buckets]
+                )
+        self.step, self._phase = step, ExchangePhase.IN_FLIGHT
 
     def _get_round(self, rule: int, step: int) -> Round:
-        """Return the round of a step for the parameters of an averaging rule."""
+        """Return who averages with whom in a step, for the parameters under the averaging rule with the
+        number ``rule`` (0 is the default method).
+        """
         if self._schedule is not None:
             return self._schedule(step)
         period = self._periods.get(rule)
@@ -247,7 +259,7 @@ class GossipStep:
             bucket.copy_from_params()
         state = self._states.states[index]
         if plan.method.informed:
-            state.local.loss, state.local.rate = self.loss, self._rates.get_rate(bucket, index, step)
+            state.local.loss, state.local.rate = self.loss, self._rates.get_learning_rate(bucket, index, step)
         exchange = plan.method(bucket.x, round, state)
         # After a signal the round may never be used, and the resumed run sends it again.
         held = stopping.probe is not None and stopping.probe() and self._can_stop_early
@@ -264,12 +276,14 @@ class GossipStep:
         for bucket in self._buckets or ():
             bucket.transfer = None
         self._to_resend.clear()
-        if self._phase is Phase.IN_FLIGHT:
-            self._phase = Phase.READY
+        if self._phase is ExchangePhase.IN_FLIGHT:
+            self._phase = ExchangePhase.READY
 
     def _resume_after_load(self) -> None:
-        """Resend what a checkpoint had in flight, and restart the method for weights that were replaced."""
-        replaced, self._loads = [] if self._loads is None else self._loads.find_replaced(), None
+        """Resume gossip after a checkpoint or weights were loaded: resend the exchanges that were pending at
+        the save, and restart the averaging method for buckets whose weights were replaced.
+        """
+        replaced, self._loads = [] if self._loads is None else self._loads.find_replaced_buckets(), None
         if not replaced and not self._to_resend:
             return
         method = self.plan.method
@@ -287,17 +301,19 @@ class GossipStep:
     # ---- which parameters are exchanged ----
 
     def _update_buckets(self) -> Buckets:
-        """Return the buckets, rebuilt if parameters were added, frozen or changed (then collective)."""
+        """Return the parameter buckets, after rebuilding them if parameters were added, frozen or changed.
+        Rebuilding is collective.
+        """
         current = [p for p in get_params(self.optimizer) if p.requires_grad]
         buckets, checked = self._buckets, self._checked
         unchanged = checked is not None and list(map(id, current)) == list(map(id, checked))
         if buckets is None or not buckets.matches(
-            buckets.params if unchanged else get_trainable(self.optimizer)
+            buckets.params if unchanged else get_trainable_params(self.optimizer)
         ):
             self.apply_rules()
             if buckets is not None:
                 self.discard()  # a delayed exchange belongs to the old buckets
-            buckets = self._buckets = self._build_buckets(get_trainable(self.optimizer))
+            buckets = self._buckets = self._build_buckets(get_trainable_params(self.optimizer))
             self.mark_synchronized(buckets.params)
         self._checked = current
         return buckets
@@ -321,8 +337,8 @@ class GossipStep:
         for p in old.params if old is not None else ():
             if id(p) not in kept:
                 consensus.average_(p, transport)
-        make_equal(transport, [p for p in params if id(p) not in self._synchronized])
-        if (old is not None and not states.stateless) or states.needs_average:
+        broadcast_from_first_worker(transport, [p for p in params if id(p) not in self._synchronized])
+        if (old is not None and not states.stateless) or states.needs_weight_average:
             for p in params:  # the method's new state must start from equal weights
                 consensus.average_(p, transport)
             states.clear()
@@ -333,12 +349,14 @@ class GossipStep:
         return buckets
 
     def apply_rules(self) -> None:
-        """Assign the averaging rules to the model's parameters and buffers, including new ones."""
+        """Match the per-parameter averaging rules against the names of the model's parameters and buffers,
+        including new ones, and mark each with its rule.
+        """
         if self.named is not None:
             reshard(self._fsdp_modules)  # otherwise the model holds other tensors than the optimizer
             assign_rules(self.optimizer, self.named, self.plan.rules)
 
-    def invalidate_parameters(self) -> None:
+    def invalidate_parameter_cache(self) -> None:
         """Make the next step check again which parameters are exchanged and which stay local."""
         self._checked = None
 
@@ -349,14 +367,16 @@ class GossipStep:
     # ---- failures and signals ----
 
     def _check_can_step(self) -> None:
-        """Check that the model holds this worker's own parameters, and that this optimizer may train them."""
+        """Raise if ``optimizer.step()`` is not allowed now: inside ``averaged()``, after a stop signal has
+        ended gossip, or once another optimizer has taken over the parameters.
+        """
         if self._suspended:
             raise ParameterError(
                 "step() was called inside averaged(model)",
                 "inside averaged() the model holds the mean of all workers, which is discarded on exit",
                 "leave the context before you continue training",
             )
-        if self.gave_up is not None and not stopping.is_requested():
+        if self.gave_up is not None and not stopping.is_stop_requested():
             raise LaunchError(
                 f"step() was called on an optimizer whose exchanges a signal ended in step {self.gave_up}",
                 "expected the script to exit after a signal",
@@ -370,32 +390,38 @@ class GossipStep:
             )
 
     @property
-    def may_give_up(self) -> bool:
-        """Whether the weights survive a failed exchange. On a GPU the next kernels are already queued."""
+    def can_abandon_exchanges(self) -> bool:
+        """Whether a pending exchange can be abandoned after a stop signal without corrupting the weights.
+        Never on a GPU, where the kernels that use its result are already queued.
+        """
         on_cpu = all(bucket.x.is_cpu for bucket in self._buckets or ())
         return on_cpu and self._can_stop_early and isinstance(self.transport, Processes)
 
-    def give_up(self) -> None:
-        """Drop the exchanges in flight, and start no new ones."""
+    def abandon_exchanges(self) -> None:
+        """Abandon the pending gossip exchanges and start no new ones, so that a stopping run can save."""
         self.gave_up = self.step if self.gave_up is None else self.gave_up
         for bucket in self._buckets or ():
             bucket.transfer = None
 
     @contextmanager
     def _handle_peer_lost(self) -> Iterator[None]:
-        """Record a failed exchange, so that later waits raise it at once; after a signal, give up instead."""
+        """Return a context that records a :class:`PeerLost`, so that later waits raise it at once. After a
+        stop signal it abandons the exchanges instead of raising.
+        """
         if self.lost is not None:
             raise self.lost
         try:
             yield
         except PeerLost as error:
-            if not (stopping.is_requested() and self.may_give_up):
+            if not (stopping.is_stop_requested() and self.can_abandon_exchanges):
                 self.lost = error
                 raise
-            self.give_up()
+            self.abandon_exchanges()
 
-    def _prepare_wait(self, due: Sequence[Bucket]) -> None:
-        """Send all held rounds. If a signal may have to interrupt the wait for ``due``, do that wait now."""
+    def _start_held_transfers_and_wait(self, due: Sequence[Bucket]) -> None:
+        """Start all transfers that were held back after a stop signal. If a signal could interrupt the run,
+        also wait for the buckets in ``due``, in a way that another thread can abort.
+        """
         transfers = [bucket.transfer for bucket in due if bucket.transfer is not None]
 
         def wait() -> None:
@@ -405,7 +431,7 @@ class GossipStep:
         with self._handle_peer_lost():
             for transfer in self.transfers.values():
                 transfer.release()
-            if stopping.probe is not None and transfers and self.may_give_up:
+            if stopping.probe is not None and transfers and self.can_abandon_exchanges:
                 self.waiting_since = time.monotonic()
                 try:  # in the background, since nothing wakes a thread that waits inside gloo
                     cast(Processes, self.transport).run_in_background(wait, due[0].x)()

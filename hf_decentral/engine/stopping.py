@@ -12,24 +12,26 @@ _saving = False
 
 
 def set_signal_probe(is_signalled: Callable[[], bool] | None) -> None:
-    """Set the function that says whether this process knows of a signal; None removes it."""
+    """Set the callback that tells whether this process has learned of a stop signal; None removes it."""
     global probe
     probe = is_signalled
 
 
-def is_requested() -> bool:
-    """Return whether this process knows of a signal. Others may not know yet, and more steps may follow."""
+def is_stop_requested() -> bool:
+    """Return whether this process has learned of a stop signal, such as SIGTERM. Other processes may not know
+    yet, so more steps may follow.
+    """
     return probe is not None and probe()
 
 
 def is_saving() -> bool:
-    """Return whether all processes have stopped and are saving their last checkpoint."""
+    """Return whether the run is writing its last checkpoint after a stop signal."""
     return _saving
 
 
 @contextmanager
 def final_save() -> Iterator[None]:
-    """Return a context for the last checkpoint after a signal, in which :func:`is_saving` is true."""
+    """Return a context that tells the engine that the last checkpoint after a stop signal is being saved."""
     global _saving
     _saving = True
     try:

@@ -25,39 +25,44 @@ from hf_decentral.topology.base import Hosts, Topology
 
 
 class SwitchHandler(GossipHandler, AllReduceHandler):
-    """Lets each optimizer gossip for ``begins`` steps, then averages weights and moments and uses All-Reduce.
+    """Synchronizes workers by gossip for the first ``switch_step`` steps, then averages their weights and
+    optimizer state once and continues with All-Reduce of gradients.
 
     All gradients are reduced as soon as the first optimizer gets there, since optimizers share DDP's buckets,
     the loss scale and the clipping norm. ``options`` name the topology before the switch.
     """
 
-    def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]], begins: int) -> None:
+    def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]], switch_step: int) -> None:
         super().__init__(config, options)
-        self._switch_step = begins
+        self._switch_step = switch_step
         self._active: weakref.WeakSet[Gossip] = weakref.WeakSet()
         self._scale_is_shared = False
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
-        """Register a hook that leaves gradients local until the switch."""
+        """Register a DDP communication hook that leaves gradients local during gossip, and averages them
+        after the switch to All-Reduce.
+        """
         model.broadcast_buffers = False  # a gossiping worker must not wait for others in forward
         super().prepare_ddp(model)
 
-    def _make_reduce_condition(self, model: DistributedDataParallel) -> Callable[[], bool]:
+    def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
         begins, active, params = self._switch_step, self._active, {id(p) for p in model.parameters()}
         return lambda: any(
             h.step >= begins and (h in active or h.owns(params)) for h in registry.list_handles()
         )
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
-        """Decentralize an optimizer until the switch."""
+        """Make an optimizer gossip until the step at which training switches to All-Reduce."""
         super().prepare_optimizer(optimizer, models)
         self._active.update(self.handles)
 
-    def _decentralize(self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]) -> None:
+    def _decentralize_optimizer(
+        self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]
+    ) -> None:
         hosts = self.hosts()
         rounds = build_gossip_phase(options["topology"], self._switch_step, self.config.workers, hosts)
         phase = {"topology": rounds, "hosts": hosts, "averaging": for_gossip(options["averaging"])}
-        super()._decentralize(optimizer, model, options | phase)
+        super()._decentralize_optimizer(optimizer, model, options | phase)
         average_at_step(self._switch_step, optimizer, model)
 
     @_disable_dynamo
@@ -66,36 +71,46 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
             super()._count_gradient_bytes(optimizer, args, kwargs)
 
     def reset(self) -> None:
-        """Let the next models begin with gossip."""
+        """Drop the models and optimizers, so that those prepared next start with gossip again."""
         self._active.clear()
         self._scale_is_shared = False
         super().reset()
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
-        """Give all workers the smallest loss scale before the first gradient is reduced."""
+        """Give all workers the smallest GradScaler scale, once, when training switches from gossip to
+        All-Reduce.
+        """
         super().before_backward(loss, scaler)
         if scaler is not None and not self._scale_is_shared and any(map(self.in_sync, self.optimizers)):
             scaler.load_state_dict(min(self.gather(scaler.state_dict()), key=lambda s: s.get("scale", 0)))
             self._scale_is_shared = True
 
     def in_sync(self, optimizer: Optimizer) -> bool:
-        """Return whether this optimizer has switched."""
+        """Return whether this optimizer has switched to All-Reduce, so that its parameters are equal on all
+        workers.
+        """
         return super().in_sync(optimizer) or gossip(optimizer).step >= self._switch_step
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
-        """Restore the residuals. The checkpoint may be from before the switch."""
+        """Restore the quantization residuals, and share the loss scale again, since the checkpoint may be
+        from before the switch to All-Reduce.
+        """
         self._scale_is_shared = False
         super().load_state_dict(state)
 
 
 def build_gossip_phase(first: str, begins: int, workers: int, hosts: Hosts = None) -> Topology:
-    """Return the topology ``first`` for ``begins`` steps, and no exchanges afterwards."""
+    """Return a topology that gossips on the topology named ``first`` for ``begins`` steps, and exchanges
+    nothing afterwards, when All-Reduce takes over.
+    """
     idle = Topology.cycle("allreduce", [Round.identity(workers)])
     return topology.then(topology.build(first, workers, hosts), begins, idle)
 
 
 def average_at_step(step: int, optimizer: Optimizer, model: nn.Module) -> None:
-    """Make a decentralized optimizer's weights and state equal on all workers at the end of a step."""
+    """Register hooks that average a decentralized optimizer's weights and state over all workers once, when
+    it has taken ``step`` steps.
+    """
     handle, due = gossip(optimizer), False
 
     @_disable_dynamo

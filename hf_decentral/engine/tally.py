@@ -14,14 +14,14 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.engine.parameters import get_trainable, to_local
+from hf_decentral.engine.parameters import get_trainable_params, to_local
 from hf_decentral.transport.link_test import Link
 
 _RECENT_STEPS = 256
 
 
 class Counters(NamedTuple):
-    """A handler's traffic and waiting time so far, read after each step.
+    """A process's cumulative bytes sent and seconds waited, read after each optimizer step.
 
     Attributes:
         sent_bytes: to the remote workers, so far.
@@ -38,7 +38,10 @@ class Counters(NamedTuple):
 
 @dataclass
 class Totals:
-    """Sums over all steps but the first, which warms up; ``compute_seconds`` is a recent step's median."""
+    """A process's step count, time and traffic for the report at the end of a run.
+
+    The sums leave out the first step, which warms up; ``compute_seconds`` is the median of the recent steps.
+    """
 
     steps: int = 0
     seconds: float = 0.0
@@ -51,7 +54,9 @@ class Totals:
 
 @dataclass
 class Faults:
-    """The host losses, joins and pauses of a run with a lighthouse, as one host saw them."""
+    """How often hosts were lost, joined or reconnected in a fault-tolerant run, and how long training paused,
+    as one host saw it.
+    """
 
     lost_hosts: int = 0
     joined_hosts: int = 0
@@ -60,14 +65,15 @@ class Faults:
 
 
 class Tally:
-    """Accumulates a handler's counters after each step. It never communicates, and outlives the handler.
+    """Collects a process's step times and traffic after each optimizer step, for the report at the end of a
+    run. It never communicates, and outlives the handler that feeds it.
 
     Attributes:
         remote: the workers whose traffic counts; None until a report begins, and nothing is counted.
-        ring_leaves: whether the next worker of DDP's ring is one of them.
-        link: measured before training.
-        faults: None without a lighthouse.
-        others: with a lighthouse, the other live hosts' ``compute_seconds`` by slot.
+        ring_leaves: whether this worker's successor in DDP's ring All-Reduce is remote.
+        link: the bandwidth between hosts, measured before training.
+        faults: the host losses of fault-tolerant training; otherwise None.
+        others: in fault-tolerant training, the other live hosts' ``compute_seconds`` by slot.
     """
 
     def __init__(self) -> None:
@@ -79,19 +85,22 @@ class Tally:
         self.restart()
 
     def restart(self) -> None:
-        """Forget all steps so far."""
+        """Reset the step count, times and traffic to zero."""
         self._totals, self._ddp_bytes, self._stepping = Totals(), 0.0, False
         self._first_optimizer_id = 0
         self._last: tuple[float, Counters] | None = None
         self._computing: deque[float] = deque(maxlen=_RECENT_STEPS)
 
-    def watch_optimizer(self, optimizer: Optimizer, read: Callable[[], Counters]) -> list[RemovableHandle]:
-        """Count an optimizer's gradients; the first optimizer to step also counts the steps of the run.
+    def watch_optimizer(
+        self, optimizer: Optimizer, read_counters: Callable[[], Counters]
+    ) -> list[RemovableHandle]:
+        """Register step hooks that record an optimizer's traffic and step times, and return their handles.
+        With several optimizers, only the first to step counts the steps of the run.
 
         Args:
-            read: a method of the handler, which the optimizer must not keep alive.
+            read_counters: a bound method that returns the traffic so far; it is held weakly.
         """
-        reader = weakref.WeakMethod(read)
+        reader = weakref.WeakMethod(read_counters)
 
         @_disable_dynamo
         def before_step(*_: Any) -> None:
@@ -102,15 +111,15 @@ class Tally:
             if self._stepping and (alive := reader()):  # only once if step() calls that of a base class
                 self._stepping, counters = False, alive()
                 self._ddp_bytes += counters.ddp_share * sum(
-                    to_local(p).nbytes for p in get_trainable(optimizer)
+                    to_local(p).nbytes for p in get_trainable_params(optimizer)
                 )
                 self._first_optimizer_id = self._first_optimizer_id or id(optimizer)
                 if self._first_optimizer_id == id(optimizer):
-                    self._add_step(time.perf_counter(), counters)
+                    self._record_step_statistics(time.perf_counter(), counters)
 
         return [optimizer.register_step_pre_hook(before_step), optimizer.register_step_post_hook(after_step)]
 
-    def _add_step(self, now: float, counters: Counters) -> None:
+    def _record_step_statistics(self, now: float, counters: Counters) -> None:
         last, self._last = self._last, (now, counters)
         ddp_bytes, self._ddp_bytes, totals = self._ddp_bytes, 0.0, self._totals
         totals.steps += 1
@@ -129,6 +138,6 @@ class Tally:
             self._computing.append(max(0.0, seconds - waited))
 
     def totals(self) -> Totals:
-        """Return the sums since the last :meth:`restart`."""
+        """Return the steps, seconds and bytes accumulated since the last :meth:`restart`."""
         self._totals.compute_seconds = statistics.median(self._computing) if self._computing else 0.0
         return self._totals

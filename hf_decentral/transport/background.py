@@ -47,8 +47,9 @@ class BackgroundThread:
         return future.result
 
     def close(self) -> None:
-        """Stop the thread after the queued jobs; garbage collection does too. A later job starts a new
-        one."""
+        """Stop the thread once its queued jobs are done, as garbage collection also does. A later job starts
+        a new thread.
+        """
         self._queue.put(None)
         thread, self._thread, self._queue = self._thread, None, SimpleQueue()
         if thread is not None and thread is not threading.current_thread():
@@ -72,12 +73,12 @@ def _get_stream(device: int, lane: int | None) -> torch.cuda.Stream:
 
 
 def get_side_stream(device: torch.device) -> torch.cuda.Stream:
-    """Return the stream on which a GPU exchanges with the hosts of a lighthouse."""
+    """Return the CUDA side stream on which fault-tolerant training communicates with other hosts."""
     return _get_stream(device.index or 0, 0)
 
 
-def on_gossip_stream() -> bool:
-    """Return whether the current CUDA stream is gossip's side stream."""
+def is_on_gossip_stream() -> bool:
+    """Return whether the current CUDA stream is the side stream on which gossip communicates."""
     return bool(torch.cuda.current_stream() == _get_stream(torch.cuda.current_device(), None))
 
 
@@ -85,7 +86,7 @@ def on_stream(work: Callable[[], T], lane: int | None = None) -> Callable[[], T]
     """Queue a function's kernels and NCCL calls on a side stream, after those of the current stream.
 
     Args:
-        lane: each number has its own stream; None is gossip's.
+        lane: selects the side stream. Each number has its own; None is the one that gossip uses.
 
     Returns:
         A function that makes its caller's stream wait for the work and returns the result.

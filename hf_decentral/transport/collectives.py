@@ -22,16 +22,16 @@ from torch import Tensor
 from hf_decentral.errors import PeerLost
 from hf_decentral.topology.base import Hosts, group_by_host
 from hf_decentral.transport.background import BackgroundThread, on_stream
-from hf_decentral.transport.exchange import Waiter
-from hf_decentral.transport.layout import ShardLayout, destroy_group, new_own_group
+from hf_decentral.transport.exchange import DeadlineWaiter
+from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
 from hf_decentral.transport.lost import StatusNotes
 
 _serial = count()
 
 
 class Hop(Enum):
-    """One kind of collective in a reduction. Each has its own process group, so all workers call it in the
-    same order.
+    """The kinds of collective that make up a quantized All-Reduce: scatters and gathers, between hosts or
+    inside one. Each has its own process group, so all workers call it in the same order.
 
     A scatter sends the ``k``-th part of a tensor to member ``k``; a gather sends all of it to everybody. Both
     return what arrived, joined along the first axis in the order of the senders.
@@ -42,12 +42,14 @@ class Hop(Enum):
 
     @property
     def gathers(self) -> bool:
-        """Whether everybody receives the whole tensor."""
+        """Whether this collective is an all-gather rather than a scatter."""
         return self not in (Hop.SCATTER_INSIDE, Hop.SCATTER)
 
 
 class Exchange(NamedTuple):
-    """A request for a collective; ``kept`` are temporary tensors that the next stage still uses."""
+    """A request to run one collective (``hop``) on a tensor. ``kept`` are temporary tensors whose memory must
+    stay valid for the code that runs after the collective.
+    """
 
     hop: Hop
     tensor: Tensor
@@ -58,7 +60,9 @@ Steps = Generator[Exchange, Tensor, None]
 
 
 class Position(NamedTuple):
-    """A worker's host and the number of hosts; its index in that host and the number of workers there."""
+    """A worker's place in the cluster: its host's index, the number of hosts, its index within the host, and
+    the workers per host.
+    """
 
     host: int
     hosts: int
@@ -66,17 +70,18 @@ class Position(NamedTuple):
     workers_per_host: int = 1
 
 
-class _InFlight(NamedTuple):
+class _PendingCollective(NamedTuple):
     exchange: Exchange
     received: Tensor
     work: Any
 
 
-class Pipeline:
-    """Runs reductions on the given process groups, overlapped with compute.
+class CollectivePipeline:
+    """Runs the collectives of many gradient chunks on background threads or CUDA streams, overlapped with
+    each other and with the backward pass.
 
     Args:
-        groups: one for each hop that the reductions use; :meth:`close` destroys them.
+        groups: one for each kind of collective that the reductions use; :meth:`close` destroys them.
         waiter: holds the deadline, and names a lost worker.
         peers: the other workers.
 
@@ -85,7 +90,7 @@ class Pipeline:
         partners: the workers that get ``sent_bytes``, in equal parts.
     """
 
-    def __init__(self, groups: Mapping[Hop, Any], waiter: Waiter, peers: tuple[int, ...]) -> None:
+    def __init__(self, groups: Mapping[Hop, Any], waiter: DeadlineWaiter, peers: tuple[int, ...]) -> None:
         self._groups, self._waiter, self._peers = dict(groups), waiter, peers
         self.partners = peers
         axes = [groups[hop] for hop in (Hop.SCATTER, Hop.SCATTER_INSIDE) if hop in groups]
@@ -96,8 +101,10 @@ class Pipeline:
         self._lost: PeerLost | None = None
 
     @classmethod
-    def open(cls, layout: ShardLayout, hosts: Hosts, timeout: timedelta | None) -> Pipeline:
-        """Return a pipeline on new groups of the default world. Collective."""
+    def open(cls, layout: ShardLayout, hosts: Hosts, timeout: timedelta | None) -> CollectivePipeline:
+        """Create the process groups within and between hosts, and return a pipeline that uses them.
+        Collective.
+        """
         workers, me = len(layout.workers), layout.ranks[layout.shard].index(dist.get_rank())
         machines = group_by_host(workers, hosts)
         if len(set(map(len, machines))) > 1:
@@ -110,10 +117,10 @@ class Pipeline:
                 hop: layout.new_group(machines, timeout) for hop in (Hop.SCATTER_INSIDE, Hop.GATHER_INSIDE)
             }
         if len(layout.ranks) > 1:
-            groups[Hop.GATHER_SHARDS] = new_own_group(layout.workers, timeout)
+            groups[Hop.GATHER_SHARDS] = create_groups_and_get_own(layout.workers, timeout)
         notes = StatusNotes(me, f"gradients{next(_serial)}.{layout.shard}")
         seconds = (timeout or dist.constants.default_pg_timeout).total_seconds()
-        waiter = Waiter(notes, seconds, timed=False)  # the groups have the deadline
+        waiter = DeadlineWaiter(notes, seconds, timed=False)  # the groups have the deadline
         pipeline = cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me))
         across = next(group for group in zip(*machines, strict=True) if me in group)
         pipeline.partners = tuple(worker for worker in across if worker != me)
@@ -126,7 +133,7 @@ class Pipeline:
 
     @property
     def waited_seconds(self) -> float:
-        """Seconds that compute has waited for reductions."""
+        """Seconds that training has waited for gradient reductions to finish."""
         return self._waiter.seconds
 
     def connect(self, like: Tensor) -> None:
@@ -139,13 +146,16 @@ class Pipeline:
                     dist.all_to_all_single(received, sent, group=group)
 
     def submit(self, steps: Steps, like: Tensor) -> None:
-        """Start a reduction of tensors on the device of ``like``; all workers submit in the same order."""
-        previous: Callable[..., _InFlight | None] | None = None
+        """Start one reduction in the background; all workers must submit in the same order.
+
+        ``steps`` is a generator that yields the collectives to run, on tensors on the device of ``like``.
+        """
+        previous: Callable[..., _PendingCollective | None] | None = None
         for lane, thread in enumerate(self._threads):
-            stage = partial(self._run_stage, steps, previous)
+            stage = partial(self._advance_reduction, steps, previous)
             previous = done = on_stream(stage, lane) if like.is_cuda else thread.begin(stage)
         if like.is_cuda:
-            self._pending.append(partial(self._waiter.join_stream, done))
+            self._pending.append(partial(self._waiter.time_stream_wait, done))
         else:
             self._pending.append(partial(self._waiter.join, done, self._peers))
 
@@ -160,10 +170,12 @@ class Pipeline:
             done()
 
     def gather_shards(self, tensor: Tensor) -> Tensor:
-        """Return a small tensor from each process of this worker, concatenated. Collective."""
+        """Gather a small tensor from all processes that share this worker's sharded model, and return the
+        concatenation. Collective.
+        """
         if Hop.GATHER_SHARDS not in self._groups:
             return tensor
-        return self._wait_for(self._start(Exchange(Hop.GATHER_SHARDS, tensor)))
+        return self._wait_for_collective(self._start_collective(Exchange(Hop.GATHER_SHARDS, tensor)))
 
     def broadcast_(self, tensor: Tensor) -> None:
         """Overwrite a tensor with the first worker's. Collective."""
@@ -183,20 +195,26 @@ class Pipeline:
             destroy_group(self._groups.popitem()[1])
 
     @torch.no_grad()
-    def _run_stage(self, steps: Steps, previous: Callable[[], _InFlight | None] | None) -> _InFlight | None:
-        """Run the next stage, and start the exchange that it asks for."""
+    def _advance_reduction(
+        self, steps: Steps, previous: Callable[[], _PendingCollective | None] | None
+    ) -> _PendingCollective | None:
+        """Advance a reduction's generator by one collective: wait for the previous one, pass its result in,
+        and start the one that is yielded next. Return None when the generator ends.
+        """
         if self._lost is not None:  # or each queued chunk would wait for a deadline of its own
             raise self._lost
         try:
             flight = previous() if previous else None
-            return self._start(steps.send(self._wait_for(flight)) if flight else next(steps))
+            return self._start_collective(
+                steps.send(self._wait_for_collective(flight)) if flight else next(steps)
+            )
         except StopIteration:
             return None
         except PeerLost as error:
             self._lost = error
             raise
 
-    def _start(self, exchange: Exchange) -> _InFlight:
+    def _start_collective(self, exchange: Exchange) -> _PendingCollective:
         hop, tensor, _ = exchange
         group = self._groups[hop]
         members = group.size()
@@ -206,9 +224,9 @@ class Pipeline:
         with self._waiter.translate_errors(self._peers, -1):
             work = dist.all_to_all_single(received, tensor, group=group, async_op=True)
         self._sent[hop] += received.nbytes // members * (members - 1)
-        return _InFlight(exchange._replace(tensor=tensor), received, work)
+        return _PendingCollective(exchange._replace(tensor=tensor), received, work)
 
-    def _wait_for(self, flight: _InFlight) -> Tensor:
+    def _wait_for_collective(self, flight: _PendingCollective) -> Tensor:
         self._waiter.wait([(self._peers, flight.work)], -1)
         if flight.received.is_cuda:  # they were allocated on the stream before, which must not reuse them yet
             for tensor in (flight.received, flight.exchange.tensor, *flight.exchange.kept):
@@ -216,8 +234,10 @@ class Pipeline:
         return flight.received
 
 
-def run_in_memory(workers: Sequence[Steps]) -> None:
-    """Run the same reduction of all workers in this process, each worker as a host of its own."""
+def simulate_collectives(workers: Sequence[Steps]) -> None:
+    """Simulate a reduction in this process: advance every worker's generator of collectives in lockstep,
+    treating each worker as a separate host.
+    """
     requests = [next(steps) for steps in workers]
     while requests:
         sent = torch.stack([request.tensor for request in requests])  # [senders, rows, ...]

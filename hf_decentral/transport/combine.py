@@ -33,9 +33,9 @@ class Combiner:
         """Write ``sum_k weights[k] * terms[k]`` to ``out``.
 
         Args:
-            terms: vectors ``[P]`` in ascending order of their senders. Those that are not ``out`` serve as
+            terms: flat vectors in ascending order of their senders. Those that are not ``out`` serve as
                 scratch space, and are overwritten.
-            out: ``[P]``, either one of the terms or other memory.
+            out: of the same length; either one of the terms or other memory.
         """
         if out.dtype in HALF_DTYPES:
             return (self._sum_in_float32_chunks if out.is_cpu else self._sum_in_float32)(terms, weights, out)
@@ -70,15 +70,17 @@ class Combiner:
 
     @staticmethod
     def _sum_in_float32(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) -> Tensor:
-        """Sum with one kernel per term: an accelerator converts on reading, and rounds all elements alike."""
-        total = _get_zero(out.device)
+        """Write the weighted sum of half-precision ``terms`` to ``out``, accumulating in float32 with one
+        accelerator kernel per term, which rounds all elements alike.
+        """
+        total = _get_zero_tensor(out.device)
         for k, (term, weight) in enumerate(zip(terms[:-1], weights, strict=False)):
             total = torch.add(total, term, alpha=weight, out=total if k else None)
         return torch.add(total, terms[-1], alpha=weights[-1], out=out)
 
 
 @cache
-def _get_zero(device: torch.device) -> Tensor:
+def _get_zero_tensor(device: torch.device) -> Tensor:
     return torch.zeros(1, dtype=torch.float32, device="cpu").to(device)  # blocks, so any stream may read it
 
 
@@ -91,7 +93,7 @@ def _sum_weighted(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor
 
 
 def sum_decoded(messages: Sequence[Tensor], weights: Sequence[float], codec: Codec, out: Tensor) -> Tensor:
-    """Write ``sum_k weights[k] * decode(messages[k])`` to ``out``, ``[P]``."""
+    """Decode compressed messages, and write their weighted sum to the flat tensor ``out``."""
     out.zero_()
     for message, weight in zip(messages, weights, strict=True):
         codec.add_(out, message, weight)
@@ -99,7 +101,9 @@ def sum_decoded(messages: Sequence[Tensor], weights: Sequence[float], codec: Cod
 
 
 def _sum_in_order(terms: Sequence[Tensor], out: Tensor) -> Tensor:
-    """Write ``((t0 + t1) + t2) + ...`` to ``out``, with the same rounding whichever term ``out`` is."""
+    """Sum ``terms`` from first to last into ``out``, which may be one of them; the rounding is the same
+    whichever it is.
+    """
     own = next((k for k, term in enumerate(terms) if term is out), None)
     if own is None:
         out.copy_(terms[0])
@@ -114,7 +118,9 @@ def _sum_in_order(terms: Sequence[Tensor], out: Tensor) -> Tensor:
 
 
 def copy_own_payload(request: Send) -> Tensor:
-    """Return a request's result for a worker without neighbours: its own payload, decoded if necessary."""
+    """Return the result of a :class:`Send` for a worker without neighbours in this round: its own payload,
+    decoded if it was compressed.
+    """
     payload, into, codec = request.payload, request.into, request.codec
     if codec is not None and into is not None:
         sum_decoded([payload[0]], [1.0], codec.against(payload[0], 0), into[0])
@@ -122,14 +128,17 @@ def copy_own_payload(request: Send) -> Tensor:
     return payload if into is None or into is payload else into.copy_(payload)
 
 
-def divide_sum(request: Send, total: Tensor, workers: int) -> Tensor:
-    """Return a group's mean, from the sum that its All-Reduce produced."""
+def divide_sum_by_workers(request: Send, total: Tensor, workers: int) -> Tensor:
+    """Divide an all-reduced sum by the number of workers, and return the mean, in ``request.into`` if that is
+    set.
+    """
     return torch.mul(total, 1.0 / workers, out=total if request.into is None else request.into)
 
 
-def sum_received(request: Send, terms: Sequence[tuple[Tensor, float]], combine: Combiner) -> Tensor:
-    """Return a request's result from ``terms``: the received vectors and the own one, each with its
-    weight."""
+def sum_received_payloads(request: Send, terms: Sequence[tuple[Tensor, float]], combine: Combiner) -> Tensor:
+    """Return the result of a :class:`Send`: the weighted sum of ``terms``, the ``(vector, weight)`` pairs of
+    this worker and its neighbours.
+    """
     payload, into, codec = request.payload, request.into, request.codec
     vectors, weights = [vector for vector, _ in terms], [weight for _, weight in terms]
     if codec is not None and into is not None:

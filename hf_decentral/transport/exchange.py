@@ -32,7 +32,7 @@ _LONG_WAIT_SECONDS = 10.0  # longer waits are reported to the other workers
 
 
 class Pending:
-    """An exchange in flight.
+    """A handle to a gossip exchange that has started, used like a future.
 
     Args:
         round: the round that it belongs to.
@@ -52,13 +52,16 @@ class Pending:
         self._arrive()
 
     def result(self) -> Tensor:
-        """Wait for the messages, and return the weighted sums, ``[W, P]``."""
+        """Wait for the messages, and return each local worker's weighted sum of its own and its neighbours'
+        payloads, ``[local workers, elements]``.
+        """
         self._arrive()
         return self._answer()
 
 
-class Waiter:
-    """Waits for operations with a deadline, counts the time, and names the worker that did not answer.
+class DeadlineWaiter:
+    """Waits for torch.distributed operations with a deadline, measures the time waited, and raises an error
+    that names the worker that did not answer.
 
     A watcher thread reports long waits to the other workers; a healthy step reports nothing.
     """
@@ -81,7 +84,7 @@ class Waiter:
         self._closed: SimpleQueue[None] = SimpleQueue()
         weakref.finalize(self, self._closed.put, None).atexit = False
         self._watcher = threading.Thread(
-            target=_watch_waits,
+            target=_report_long_waits_until_closed,
             args=(weakref.ref(self), every, self._closed),
             name="hf_decentral waits",
             daemon=True,
@@ -90,23 +93,28 @@ class Waiter:
 
     @property
     def seconds(self) -> float:
-        """Time spent waiting; a stream's wait counts once the GPU has passed it."""
-        self._count_stalls()
+        """Total seconds spent waiting for communication; a CUDA stream's wait counts once it has finished."""
+        self._add_finished_stream_waits()
         return self._seconds
 
     def close(self) -> None:
-        """Stop the watcher thread; garbage collection does that too."""
+        """Stop the thread that reports long waits, as garbage collection also does."""
         self._closed.put(None)
         self._watcher.join(self._long_seconds)
 
     def report_long_wait(self) -> None:
-        """Tell the other workers about the oldest active wait, if it is long."""
+        """Tell the other workers whom this one is waiting for, if a wait has lasted long, so that they do not
+        take it for lost.
+        """
         began, round, peers = min(list(self._active_waits.values()), default=(math.inf, -1, ()))
         if time.perf_counter() - began > self._long_seconds:
-            self._notes.post_waiting(round, peers)
+            self._notes.post_waiting_status(round, peers)
 
     def wait(self, waits: Waits, round: int, nccl: bool = False) -> None:
-        """Wait for all handles, in order. NCCL's get no timeout, which would block the host."""
+        """Wait for torch.distributed work handles in order, and raise :class:`PeerLost` if one fails.
+
+        With ``nccl`` no timeout is passed, since that would block the host.
+        """
         for peers, work in waits:
             with record_function("hf_decentral: wait"), self.translate_errors(peers, round):
                 if self._timed and not nccl:
@@ -115,8 +123,9 @@ class Waiter:
                     work.wait()
 
     def join(self, result: Callable[..., T], others: tuple[int, ...]) -> T:
-        """Wait for background work and return its result. The work has its own deadline; only a shortened
-        one applies here."""
+        """Wait for a background job and return its result. The job's operations have their own deadline, so
+        this wait times out only after :meth:`shorten_deadline`.
+        """
         self._check_not_forked()
         began = time.perf_counter()
         try:
@@ -130,17 +139,17 @@ class Waiter:
         finally:
             self._add_wait_time(began)
 
-    def join_stream(self, wait: Callable[[], T]) -> T:
+    def time_stream_wait(self, wait: Callable[[], T]) -> T:
         """Call a function that makes the current CUDA stream wait, and time that wait on the GPU."""
         before, after = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
         before.record()
         result = wait()
         after.record()
         self._stalls.append((before, after))
-        self._count_stalls()
+        self._add_finished_stream_waits()
         return result
 
-    def _count_stalls(self) -> None:
+    def _add_finished_stream_waits(self) -> None:
         while self._stalls and self._stalls[0][1].query():
             before, after = self._stalls.popleft()
             self._seconds += before.elapsed_time(after) / 1000
@@ -164,7 +173,9 @@ class Waiter:
 
     @contextmanager
     def translate_errors(self, peers: tuple[int, ...], round: int) -> Iterator[None]:
-        """Turn a connection error into a :class:`PeerLost`; ``round`` is -1 for a collective call."""
+        """Return a context that times a wait for ``peers`` and turns a connection error into a
+        :class:`PeerLost`; ``round`` is the gossip round's number, or -1 for a collective call.
+        """
         self._check_not_forked()
         began = time.perf_counter()
         self._active_waits[threading.get_ident()] = began, round, peers
@@ -175,7 +186,7 @@ class Waiter:
                 raise
             waited = time.perf_counter() - began
             cause = f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {describe_cause(error)}"
-            self._notes.post_waiting(round, peers)
+            self._notes.post_waiting_status(round, peers)
             raise self._notes.explain(peers, round, cause) from error
         finally:
             self._active_waits.pop(threading.get_ident(), None)
@@ -187,7 +198,9 @@ class Waiter:
             self._seconds += time.perf_counter() - began
 
 
-def _watch_waits(waiter: weakref.ref[Waiter], every_seconds: float, closed: SimpleQueue[None]) -> None:
+def _report_long_waits_until_closed(
+    waiter: weakref.ref[DeadlineWaiter], every_seconds: float, closed: SimpleQueue[None]
+) -> None:
     while True:
         with suppress(Empty):
             return closed.get(timeout=every_seconds)

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary, ref
 import torch.distributed as dist
 
 from hf_decentral import network
-from hf_decentral.transport.layout import ShardLayout, destroy_group, new_own_group
+from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
 from hf_decentral.transport.lost import describe_cause
 from hf_decentral.transport.messages import gather
 
@@ -33,8 +33,9 @@ _owned: list[tuple[ref[Any], list[ref[Any]]]] = []  # owners and their groups, i
 
 
 @dataclass(frozen=True)
-class Groups:
-    """The process groups of a :class:`Processes`, which destroys all but ``shared`` when it is released.
+class TransportGroups:
+    """The process groups that a :class:`Processes` transport communicates on. Releasing the transport
+    destroys all but ``shared``.
 
     An NCCL communicator takes GPU memory, so only the rounds get one, unless gloo cannot connect.
 
@@ -58,8 +59,8 @@ class Groups:
     @classmethod
     def open(
         cls, layout: ShardLayout, timeout: timedelta, mesh: DeviceMesh | None = None, *, rounds: bool = True
-    ) -> Groups:
-        """Return new groups of the default world. Collective.
+    ) -> TransportGroups:
+        """Create a transport's process groups over all ranks, and return them. Collective.
 
         Args:
             mesh: the axis from which ``layout`` was made.
@@ -75,7 +76,7 @@ class Groups:
         def new_group(workers: Sequence[int]) -> Any:
             return layout.new_group([workers], timeout, backend)
 
-        shards = new_own_group(layout.workers, timeout, small) if sharded else None
+        shards = create_groups_and_get_own(layout.workers, timeout, small) if sharded else None
         for_rounds = new_group(all_workers) if rounds else None
         return cls(
             layout, for_rounds, layout.new_group([all_workers], timeout, small), shards, new_group, shared
@@ -83,7 +84,8 @@ class Groups:
 
 
 def add_gloo_backend() -> str | None:
-    """Return the default backend plus gloo for CPU tensors; None if that is needless or fails. Collective.
+    """Return a backend string that adds gloo for CPU tensors to the default backend; None if that already
+    handles CPU tensors, or gloo cannot connect. Collective.
 
     Over gloo, small messages neither stall the GPU nor need an NCCL communicator. It also sends parameters
     that are offloaded to the CPU.
@@ -97,7 +99,9 @@ def add_gloo_backend() -> str | None:
     known = _gloo_problems.setdefault(dist.group.WORLD, {})
     if setups not in known:
         isolated = {addresses for _, loopback, addresses in setups if loopback}
-        known[setups] = "several hosts listen on loopback" if len(isolated) > 1 else _try_gloo()
+        known[setups] = (
+            "several hosts listen on loopback" if len(isolated) > 1 else _find_gloo_connection_error()
+        )
         if known[setups] and dist.get_rank() == 0:
             logger.warning(
                 "gloo cannot connect the workers (%s), so small messages go over %s and stall the GPU. Set "
@@ -108,7 +112,7 @@ def add_gloo_backend() -> str | None:
     return None if known[setups] else f"cpu:gloo,{config}"
 
 
-def _try_gloo() -> str:
+def _find_gloo_connection_error() -> str:
     """Return why gloo cannot connect all processes, or an empty string if it can. Collective."""
     trial, problem = None, ""
     try:
@@ -121,7 +125,9 @@ def _try_gloo() -> str:
 
 
 def track_groups(make: Callable[[], T], owner: object = None) -> T:
-    """Call ``make``, and record that ``owner`` (default: the result) owns the groups it opens. Collective."""
+    """Call ``make`` and return its result, recording the process groups that it creates so that they can be
+    destroyed once ``owner`` (by default the result) is garbage collected. Collective.
+    """
     before = set(dist.distributed_c10d._world.pg_map)
     result = make()
     groups = [ref(group) for group in dist.distributed_c10d._world.pg_map if group not in before]
@@ -130,7 +136,9 @@ def track_groups(make: Callable[[], T], owner: object = None) -> T:
 
 
 def destroy_unused_groups(gather: Callable[[Any], list[Any]]) -> None:
-    """Destroy the groups whose owner is gone on every process. Collective."""
+    """Destroy the tracked process groups whose owning object was garbage collected on every process.
+    Collective.
+    """
     unused = {index for index, (owner, _) in enumerate(_owned) if owner() is None}
     for index in sorted(set.intersection(*gather(unused)), reverse=True):
         for group in _owned.pop(index)[1]:

@@ -35,8 +35,8 @@ class ShardLayout:
 
     @classmethod
     def from_mesh(cls, mesh: DeviceMesh | None) -> ShardLayout:
-        """Return the layout for a mesh axis that runs across the workers; None makes each process a worker.
-        Collective.
+        """Return the layout of ranks for the device mesh axis that runs across the workers; with None, each
+        process is a worker. Collective.
 
         Raises:
             ParameterError: the mesh has several axes, or its workers have different numbers of processes.
@@ -80,19 +80,22 @@ class ShardLayout:
     def new_group(
         self, members: Iterable[Iterable[int]], timeout: timedelta | None, backend: str | None = None
     ) -> Any:
-        """Create a process group per shard for each set of workers; return this rank's, or None.
-        Collective."""
+        """Create a process group for each set of workers in ``members``, separately for each model shard;
+        return the group that contains this rank, or None. Collective.
+        """
         groups = [[shard[worker] for worker in workers] for workers in members for shard in self.ranks]
-        return new_own_group(groups, timeout, backend)
+        return create_groups_and_get_own(groups, timeout, backend)
 
 
 def _covers_all_ranks(mesh: DeviceMesh) -> bool:
-    """Return False if this axis belongs to a mesh that leaves out some ranks."""
+    """Return whether the device mesh that ``mesh`` was sliced from contains all ranks; a mesh of one axis is
+    assumed to.
+    """
     whole = getattr(mesh, "_get_root_mesh", lambda: mesh)()
     return whole.ndim == 1 or whole.size() == dist.get_world_size()
 
 
-def new_own_group(
+def create_groups_and_get_own(
     members: Sequence[Sequence[int]], timeout: timedelta | None, backend: str | None = None
 ) -> Any:
     """Create a process group for each list of ranks; return this rank's, or None. Collective."""

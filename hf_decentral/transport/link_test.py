@@ -18,7 +18,9 @@ _RELIABLE_SECONDS = 0.05  # a shorter transfer shows the overheads of the hosts 
 
 
 class Link(NamedTuple):
-    """A link's measured rate in each direction; ``is_lower_bound`` says that it may well be faster."""
+    """The measured bandwidth of the network between hosts, per direction; ``is_lower_bound`` is set if the
+    transfer was too short to show the full rate.
+    """
 
     bits_per_second: float
     is_lower_bound: bool
@@ -27,7 +29,8 @@ class Link(NamedTuple):
 def measure_link(
     average_: Callable[[Tensor], object], members: int, model_bytes: int, device: torch.device
 ) -> Link:
-    """Return the link's rate, from All-Reduces of growing size that take about a second in all. Collective.
+    """Measure the bandwidth between hosts with All-Reduces of growing size, which take about a second in all.
+    Collective.
 
     Args:
         average_: replaces a tensor by its mean over the members, bitwise equal on all.

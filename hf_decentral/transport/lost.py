@@ -37,7 +37,9 @@ _LOCAL_ERROR = re.compile("ncclInvalid|ncclUnhandledCudaError|out of memory")
 
 
 def is_connection_error(error: Exception) -> bool:
-    """Return whether a connection failed or timed out; any other error is this process's own."""
+    """Return whether a torch.distributed error comes from a broken or timed-out connection, rather than from
+    a local problem such as lack of memory.
+    """
     text = str(error)
     if _LOCAL_ERROR.search(text):
         return False
@@ -48,13 +50,17 @@ def is_connection_error(error: Exception) -> bool:
 
 
 def describe_cause(error: Exception) -> str:
-    """Return the first line of a backend's error, without gloo's source location and guess."""
+    """Return the first line of a torch.distributed error, without the source location and the generic advice
+    that gloo adds.
+    """
     lines = str(error).strip().splitlines()
     return _GLOO_GUESS.sub("", _GLOO_SOURCE.sub("", lines[0])) if lines else type(error).__name__
 
 
 class StatusNotes:
-    """The status notes (failed, waiting, ended) of a group's workers, kept in the launcher's store."""
+    """Shares each worker's status (failed, waiting or ended) through the launcher's store, to find out which
+    worker caused a communication failure.
+    """
 
     def __init__(self, me: int, name: str) -> None:
         self._me = me
@@ -63,36 +69,40 @@ class StatusNotes:
         store = dist.distributed_c10d._get_default_store()
         self._store = PrefixStore(f"hf_decentral/{name}", store)
 
-    def post_ended(self, step: int) -> None:
-        """Post that this worker ends normally after ``step`` steps."""
+    def post_ended_status(self, step: int) -> None:
+        """Record in the shared store that this worker ends normally after ``step`` steps."""
         self._post(_ENDED, str(step))
 
-    def post_waiting(self, round: int, peers: Sequence[int]) -> None:
-        """Post that this worker is alive and waits for ``peers``; renewed about every second of a long
-        wait."""
+    def post_waiting_status(self, round: int, peers: Sequence[int]) -> None:
+        """Record in the shared store that this worker is alive and waiting for ``peers``. During a long wait
+        it is called about every second, as a heartbeat.
+        """
         self._post(_WAITING, f"{round} {next(self._renewals)} {','.join(map(str, peers))}")
 
     def explain(self, suspects: Sequence[int], round: int, cause: str) -> PeerLost:
-        """Return the error to raise when ``suspects`` did not answer; ``cause`` is the backend's message."""
+        """Find out which worker caused a failed wait for ``suspects``, and return the :class:`PeerLost` that
+        names it; ``cause`` is the backend's message.
+        """
         self._post(_FAILED, ",".join(map(str, suspects)))
-        lost, alive = self._trace_suspects(suspects)
+        lost, alive = self._trace_lost_workers(suspects)
         steps = {worker: int(note) for worker in lost if (note := self._read(_ENDED, worker)) is not None}
         waits = {worker: note for worker in alive if (note := self._read(_WAITING, worker)) is not None}
         rounds = {worker: int(note.split()[0]) for worker, note in waits.items()}
         if steps:
             worker = min(steps)
-            error = _make_ended_error(worker, steps[worker], self._me, round)
+            error = _make_worker_ended_error(worker, steps[worker], self._me, round)
         elif not lost and len(set(rounds.values())) > 1:
             error = _make_different_waits_error(rounds, round)
         else:
-            error = _make_lost_error(lost or sorted(suspects), self._me, round, cause)
+            error = _make_worker_lost_error(lost or sorted(suspects), self._me, round, cause)
         with suppress(RuntimeError):  # the first worker that has an error shows it in full
             if (reporter := int(self._store.compare_set("reporter", "", str(self._me)))) != self._me:
                 refer_to_worker(reporter, error)
         return error
 
-    def _trace_suspects(self, suspects: Sequence[int]) -> tuple[list[int], list[int]]:
-        """Replace each suspect that has posted a note by the workers it blames, until nothing changes.
+    def _trace_lost_workers(self, suspects: Sequence[int]) -> tuple[list[int], list[int]]:
+        """Find the workers that are really lost: starting from ``suspects``, follow each one that reports a
+        failure or a wait to the workers that it blames in turn.
 
         Returns:
             The silent workers, and those that have posted a note, including this one.
@@ -107,7 +117,7 @@ class StatusNotes:
                 if worker in seen:
                     continue
                 seen.add(worker)
-                blamed = self._read_suspects(worker, first)
+                blamed = self._read_blamed_workers(worker, first)
                 if blamed is None:
                     lost.append(worker)
                 else:
@@ -117,13 +127,16 @@ class StatusNotes:
                 return sorted(lost), sorted(seen.difference(lost))
             time.sleep(0.1)
 
-    def _read_suspects(self, worker: int, first: dict[int, str]) -> str | None:
-        """Return the workers that a worker blames or waits for, or None. A waiting note counts only if it
-        was renewed since the ``first`` reading, since a killed worker's note stays."""
+    def _read_blamed_workers(self, worker: int, first_seen: dict[int, str]) -> str | None:
+        """Return the comma-separated workers that ``worker`` blames or waits for; None if it is silent.
+
+        A killed worker's waiting status stays in the store, so that status counts only if it differs from the
+        one first read, which ``first_seen`` records.
+        """
         if (suspects := self._read(_FAILED, worker)) is not None:
             return suspects
         waits = self._read(_WAITING, worker) if self._read(_ENDED, worker) is None else None
-        return waits.split()[-1] if waits and waits != first.setdefault(worker, waits) else None
+        return waits.split()[-1] if waits and waits != first_seen.setdefault(worker, waits) else None
 
     def _post(self, kind: str, text: str) -> None:
         if os.getpid() != self._process:
@@ -143,14 +156,14 @@ def _format_workers(numbers: Sequence[int]) -> str:
     return f"worker{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers))}"
 
 
-def _format_wait(round: int) -> str:
+def _describe_awaited_operation(round: int) -> str:
     return f"round {round}" if round >= 0 else "a collective call (a mean, an evaluation, a decision)"
 
 
-def _make_lost_error(lost: Sequence[int], waiting: int, round: int, cause: str) -> PeerLost:
+def _make_worker_lost_error(lost: Sequence[int], waiting: int, round: int, cause: str) -> PeerLost:
     peer = _format_workers(lost) if list(lost) != [waiting] else f"another process of worker {waiting}"
     return PeerLost(
-        f"{peer} did not answer worker {waiting} in {_format_wait(round)} ({cause})",
+        f"{peer} did not answer worker {waiting} in {_describe_awaited_operation(round)} ({cause})",
         "every worker takes part in every round",
         "look at the log of that worker for its own error, then resume all workers from the last "
         "checkpoint; if it was only slow, raise the deadline (--comm_timeout, seconds)",
@@ -159,15 +172,16 @@ def _make_lost_error(lost: Sequence[int], waiting: int, round: int, cause: str) 
     )
 
 
-def _make_ended_error(ended: int, steps: int, waiting: int, round: int) -> PeerLost:
+def _make_worker_ended_error(ended_worker: int, steps: int, waiting_worker: int, round: int) -> PeerLost:
     """Return the error for a worker that finished while another still waits for it, as with uneven data."""
     return PeerLost(
-        f"worker {ended} ended after {steps} steps; worker {waiting} still waits for {_format_wait(round)}",
+        f"worker {ended_worker} ended after {steps} steps; worker {waiting_worker} still waits for "
+        f"{_describe_awaited_operation(round)}",
         "all workers take the same number of optimizer steps",
         "look at the log of that worker for an error that ended it; if there is none, give every "
         "worker equally many batches (even_batches or drop_last of the loader, or a fixed number of "
         "steps), and stop all of them at the same step",
-        (ended,),
+        (ended_worker,),
         round,
     )
 
@@ -178,7 +192,7 @@ def _make_different_waits_error(rounds: dict[int, int], round: int) -> PeerLost:
     for number in sorted(set(rounds.values()), reverse=True):
         workers = [worker for worker, other in sorted(rounds.items()) if other == number]
         verb = "wait" if len(workers) > 1 else "waits"
-        parts.append(f"{_format_workers(workers)} still {verb} for {_format_wait(number)}")
+        parts.append(f"{_format_workers(workers)} still {verb} for {_describe_awaited_operation(number)}")
     return PeerLost(
         "; ".join(parts),
         "all workers take the same steps and make the same calls, in the same order",

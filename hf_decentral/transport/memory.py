@@ -20,7 +20,9 @@ from hf_decentral.transport.wire import Send, T
 
 
 class Memory:
-    """A transport whose payloads hold one row for each of ``workers`` workers."""
+    """A transport for workers that all live in this process, as in the simulator; a payload has one row per
+    worker.
+    """
 
     def __init__(self, workers: int = 1) -> None:
         self.workers = workers
@@ -33,11 +35,15 @@ class Memory:
         self._shards: dict[str, dict[int, Shards]] = {}
 
     def prepare(self, topology: Topology) -> None:
-        """Record which rounds would be sent by shards, so that their bytes are counted correctly."""
+        """Record which of a topology's rounds real workers would split into one shard per worker of a host,
+        so that the simulated traffic is counted correctly.
+        """
         self._shards.update(find_sharded_rounds(topology))
 
     def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
-        """Begin an exchange whose sums are computed on demand; ``lane`` is the former name of ``bucket``."""
+        """Begin a simulated exchange, whose weighted sums are computed when its result is requested; ``lane``
+        is the former name of ``bucket``.
+        """
         payload, bucket = request.payload, bucket if lane is None else lane
         shards = self._shards.get(request.round.key) if self._shards else None
         copies = mean(count_sent(request.round, request.codec is not None, shards))
@@ -49,14 +55,14 @@ class Memory:
             if buffer is None or buffer.device != payload.device:
                 # One row more than there are workers: the scratch row of weighted sums.
                 buffer = self._buffers[kind] = payload.new_empty((self.workers + 1, *payload.shape[1:]))
-        return Pending(request.round, lambda: None, partial(self._compute_sums, request, buffer))
+        return Pending(request.round, lambda: None, partial(self._compute_weighted_sums, request, buffer))
 
     def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
         """Return a function that runs the work when its result is first needed."""
         return cache(work)
 
     def average_(self, tensor: Tensor) -> Tensor:
-        """Replace every row of ``[W, ...]`` by the mean of all rows."""
+        """Replace every row of a tensor ``[workers, ...]`` by the mean of all rows, in place."""
         return tensor.copy_(tensor.mean(0, keepdim=True).expand_as(tensor))
 
     def broadcast_(self, tensor: Tensor) -> Tensor:
@@ -80,8 +86,10 @@ class Memory:
     def release(self) -> None:
         """Do nothing, since there are no threads or process groups to free."""
 
-    def _compute_sums(self, request: Send, buffer: Tensor | None) -> Tensor:
-        """Return the weighted sums of a round for all workers, ``[W, P]``."""
+    def _compute_weighted_sums(self, request: Send, buffer: Tensor | None) -> Tensor:
+        """Return every worker's weighted sum of its own and its neighbours' payloads, ``[workers,
+        elements]``.
+        """
         payload, into, rows = request.payload, request.into, request.round.rows
         if request.codec is not None and into is not None:
             decoded: dict[int, int] = {}  # a group that shares row and codec decodes once
@@ -101,13 +109,14 @@ class Memory:
             if id(row) in done:
                 sums[i].copy_(sums[done[id(row)]])
             else:
-                self._sum_row(payload, row, sums[i], scratch)
+                self._sum_payloads_for_worker(payload, row, sums[i], scratch)
                 done[id(row)] = i
         return sums if into is None else into.copy_(sums)
 
-    def _sum_row(self, payload: Tensor, row: Row, out: Tensor, scratch: Tensor) -> None:
-        """Write one worker's weighted sum to ``out``, rounded like :class:`Combiner`, without changing the
-        terms."""
+    def _sum_payloads_for_worker(self, payload: Tensor, row: Row, out: Tensor, scratch: Tensor) -> None:
+        """Write one worker's weighted sum of payloads to ``out``; ``row`` lists its ``(sender, weight)``
+        pairs. It rounds as the real transport does, and leaves the payloads unchanged.
+        """
         weights = [weight for _, weight in row]
         if out.dtype in HALF_DTYPES:
             self._combine([payload[j] for j, _ in row], weights, out)

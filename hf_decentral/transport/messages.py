@@ -40,16 +40,16 @@ _DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dty
 _SUPPORTED = "numbers, text, bytes, dense tensors, arrays, enums, and containers or dataclasses of them"
 
 
-def _list_pairs(mapping: Mapping[Any, Any]) -> list[list[Any]]:
+def _list_key_value_pairs(mapping: Mapping[Any, Any]) -> list[list[Any]]:
     return [list(pair) for pair in mapping.items()]
 
 
-def _split_array(array: Any) -> list[Any]:
+def _serialize_array(array: Any) -> list[Any]:
     content = list(array.flat) if array.dtype.hasobject else array.tobytes()
     return [np.lib.format.dtype_to_descr(array.dtype), list(array.shape), content]
 
 
-def _join_array(parts: list[Any]) -> Any:
+def _deserialize_array(parts: list[Any]) -> Any:
     description, shape, content = parts
     dtype = np.lib.format.descr_to_dtype(description)
     flat = np.fromiter(content, dtype) if dtype.hasobject else np.frombuffer(content, dtype).copy()
@@ -63,12 +63,12 @@ _TYPES: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "set": (set, list, set),
     "frozenset": (frozenset, list, frozenset),
     "deque": (deque, lambda items: [list(items), items.maxlen], lambda parts: deque(parts[0], parts[1])),
-    "counter": (Counter, _list_pairs, lambda pairs: Counter(dict(pairs))),
-    "ordered": (OrderedDict, _list_pairs, OrderedDict),
-    "dict": (Mapping, _list_pairs, dict),
+    "counter": (Counter, _list_key_value_pairs, lambda pairs: Counter(dict(pairs))),
+    "ordered": (OrderedDict, _list_key_value_pairs, OrderedDict),
+    "dict": (Mapping, _list_key_value_pairs, dict),
     "bytes": (bytes, lambda data: b64encode(data).decode(), b64decode),
     "bytearray": (bytearray, lambda data: b64encode(data).decode(), lambda text: bytearray(b64decode(text))),
-    "array": (np.ndarray, _split_array, _join_array),
+    "array": (np.ndarray, _serialize_array, _deserialize_array),
     "scalar": (np.generic, np.asarray, lambda array: array[()]),
     "complex": (complex, str, complex),
     "fraction": (Fraction, Fraction.as_integer_ratio, lambda ratio: Fraction(ratio[0], ratio[1])),
@@ -97,7 +97,7 @@ def _list_field_names(kind: Any) -> list[str] | None:
     return [field.name for field in dataclasses.fields(kind)]
 
 
-def _build_record(module: str, name: str, values: list[Any]) -> Any:
+def _rebuild_dataclass_or_enum(module: str, name: str, values: list[Any]) -> Any:
     """Rebuild an enum, named tuple or dataclass of an imported class, without calling its constructor."""
     kind: Any = sys.modules[module]
     for part in name.split("."):
@@ -162,7 +162,7 @@ def decode(message: bytes, sender: str = "another worker") -> Any:
             return tensors.pop(key).view(_DTYPES[dtype]).view(shape)
         if isinstance(content, range | Tensor) or (isinstance(content, np.ndarray) and tag != "scalar"):
             raise TypeError(f"a {tag} is not made of a {type(content).__name__}")
-        return _build_record(*content) if tag == "record" else _TYPES[tag][2](content)
+        return _rebuild_dataclass_or_enum(*content) if tag == "record" else _TYPES[tag][2](content)
 
     try:
         end = _LENGTH.size + _LENGTH.unpack_from(message)[0]
@@ -182,7 +182,8 @@ def decode(message: bytes, sender: str = "another worker") -> Any:
 def gather(
     value: Any, group: Any = None, *, device: torch.device | None = None, max_bytes: int = MAX_BYTES
 ) -> list[Any]:
-    """Return the value of every process of a group, in the order of ranks. Collective.
+    """Gather a Python value from all ranks of a group without pickle, and return the values in the order of
+    ranks. Collective.
 
     Args:
         group: None is the default group.
@@ -222,8 +223,9 @@ def _get_group_device(group: Any) -> torch.device:
     return torch.device(dist.distributed_c10d._get_object_coll_device(group))
 
 
-def _gather_small(tensor: Tensor, group: Any = None) -> Tensor:
-    """Return a small tensor of every process, stacked. Collective.
+def _all_gather_small_tensor(tensor: Tensor, group: Any = None) -> Tensor:
+    """Gather a small tensor with low latency, and return the tensors of all processes stacked.
+    Collective.
 
     torch's ``all_gather`` runs on a ring, and would pay the network's latency once for each process.
     """
@@ -240,7 +242,7 @@ def _gather_bytes(data: bytes, size: int, group: Any, device: torch.device) -> l
     with torch.inference_mode(False):  # gloo's threads cannot write to inference tensors
         own = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(device)
         if size <= _SMALL_BYTES:
-            received = _gather_small(own, group)
+            received = _all_gather_small_tensor(own, group)
         else:
             received = own.new_empty((dist.get_world_size(group), size))
             dist.all_gather(list(received), own, group=group)

@@ -23,14 +23,20 @@ from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import Shards, find_sharded_rounds
-from hf_decentral.transport.background import BackgroundThread, on_gossip_stream, on_stream
-from hf_decentral.transport.combine import HALF_DTYPES, Combiner, copy_own_payload, divide_sum, sum_received
-from hf_decentral.transport.exchange import Pending, Waiter, Waits
-from hf_decentral.transport.groups import Groups, destroy_unused_groups, track_groups
+from hf_decentral.transport.background import BackgroundThread, is_on_gossip_stream, on_stream
+from hf_decentral.transport.combine import (
+    HALF_DTYPES,
+    Combiner,
+    copy_own_payload,
+    divide_sum_by_workers,
+    sum_received_payloads,
+)
+from hf_decentral.transport.exchange import DeadlineWaiter, Pending, Waits
+from hf_decentral.transport.groups import TransportGroups, destroy_unused_groups, track_groups
 from hf_decentral.transport.layout import ShardLayout, destroy_group
 from hf_decentral.transport.lost import StatusNotes, describe_cause
 from hf_decentral.transport.messages import gather
-from hf_decentral.transport.sharded import Messages, average_shards, shard_length
+from hf_decentral.transport.sharded import Messages, average_shards, compute_shard_length
 from hf_decentral.transport.wire import Send, T, Transport
 
 if TYPE_CHECKING:
@@ -47,8 +53,10 @@ Place = tuple[str, str]
 """A machine's host name, and the launcher's node rank."""
 
 
-class _Peers(NamedTuple):
-    """Whom a worker receives from and sends to in a round, and the group whose mean it takes, if any."""
+class _RoundPeers(NamedTuple):
+    """The workers that this worker receives from and sends to in a gossip round, and the group with which it
+    takes a plain mean, if any.
+    """
 
     senders: tuple[int, ...]
     receivers: tuple[int, ...]
@@ -69,7 +77,9 @@ def get_backend(device: torch.device, group: Any = None) -> str:
 
 
 def get_comm_device(device: torch.device) -> torch.device:
-    """Return the device on which a worker on ``device`` must put a small tensor for the default group."""
+    """Return the device for small tensors in collectives of the default group: ``device`` itself under a
+    backend such as NCCL, and the CPU under gloo.
+    """
     return torch.device("cpu") if get_backend(device) in ("", _CPU_BACKEND) else device
 
 
@@ -85,7 +95,7 @@ def locate_process() -> Place:
 
 
 def number_hosts(places: Sequence[Place]) -> tuple[int, ...]:
-    """Return each worker's host number, from the places where the workers run.
+    """Return each worker's host number, counted from 0, given each worker's ``(host name, node rank)``.
 
     Workers share a host if both the host name and the launcher's node rank agree.
     """
@@ -125,12 +135,12 @@ class Processes:
         deadline_seconds: float = COMM_TIMEOUT,
         mesh: DeviceMesh | None = None,
         *,
-        groups: Groups | None = None,
+        groups: TransportGroups | None = None,
         rounds: bool = True,
     ) -> None:
         timeout = timedelta(seconds=deadline_seconds)
-        groups = groups or Groups.open(ShardLayout.from_mesh(mesh), timeout, mesh, rounds=rounds)
-        self._owned_groups: Groups | None = groups
+        groups = groups or TransportGroups.open(ShardLayout.from_mesh(mesh), timeout, mesh, rounds=rounds)
+        self._owned_groups: TransportGroups | None = groups
         self._layout = groups.layout
         same = self._layout.ranks[self._layout.shard]
         self.workers = len(same)
@@ -138,12 +148,12 @@ class Processes:
         self.shard_group = self._layout.workers[self.local[0]]
         self._groups: dict[tuple[int, ...], Any] = {}
         self._shards: dict[str, Shards] = {}
-        self._peers: dict[str, _Peers] = {}  # of the prepared rounds, by their key
+        self._peers: dict[str, _RoundPeers] = {}  # of the prepared rounds, by their key
         self._nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
         if groups.rounds is not None:
-            self._set_rounds_group(groups.rounds)
+            self._set_gossip_process_group(groups.rounds)
         self._notes = StatusNotes(self.local[0], f"{next(_serial)}.{self._layout.shard}")
-        self._waiter = Waiter(self._notes, deadline_seconds, timed=True)
+        self._waiter = DeadlineWaiter(self._notes, deadline_seconds, timed=True)
         self._combine = Combiner()
         self._background = BackgroundThread()
         self._buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
@@ -157,7 +167,7 @@ class Processes:
         return self._waiter.seconds
 
     @property
-    def _open_groups(self) -> Groups:
+    def _open_groups(self) -> TransportGroups:
         if self._owned_groups is None:
             raise LaunchError(
                 "an exchange was asked of a transport that was released",
@@ -166,7 +176,7 @@ class Processes:
             )
         return self._owned_groups
 
-    def _set_rounds_group(self, group: Any) -> None:
+    def _set_gossip_process_group(self, group: Any) -> None:
         self._owned_groups = replace(self._open_groups, rounds=group)
         self._groups[tuple(range(self.workers))] = group
         if self._nccl:
@@ -175,10 +185,12 @@ class Processes:
             dist.all_reduce(joined, group=group)
 
     def prepare(self, topology: Topology) -> None:
-        """Create a process group for each mean over three or more workers that is not sent by shards.
-        Collective."""
+        """Create the process groups that a topology's gossip rounds need. Collective.
+
+        Each set of three or more workers that take a mean gets one, unless they send shards point to point.
+        """
         if self._open_groups.rounds is None:
-            self._set_rounds_group(self._open_groups.new_group(range(self.workers)))
+            self._set_gossip_process_group(self._open_groups.new_group(range(self.workers)))
         for phase in topology.phases:
             self.prepare(phase)
         if topology.period is None:
@@ -191,63 +203,71 @@ class Processes:
                 if len(group) > 2 and group not in self._groups and group[0] not in shards.get(round.key, ()):
                     self._groups[group] = self._open_groups.new_group(group)
 
-    def _find_peers(self, round: Round) -> _Peers:
+    def _find_peers(self, round: Round) -> _RoundPeers:
         me = self.local[0]
-        return _Peers(
+        return _RoundPeers(
             round.senders(me), round.receivers(me), next((g for g in round.groups or () if me in g), ())
         )
 
     def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
-        """Begin an exchange and return at once; ``lane`` is the former name of ``bucket``."""
+        """Start sending a payload to this worker's neighbours, and return a handle to wait for; ``lane`` is
+        the former name of ``bucket``.
+        """
         round, bucket = request.round, bucket if lane is None else lane
         peers = (self._peers and self._peers.get(round.key)) or self._find_peers(round)
         if not peers.senders and not peers.receivers:
             return Pending(round, lambda: None, partial(copy_own_payload, request))
         if self._shards and round.key in self._shards and request.codec is None:
-            return self._start_sharded(request, self._shards[round.key], step, bucket)
+            return self._start_hierarchical_average(request, self._shards[round.key], step, bucket)
         if peers.group in self._groups and request.codec is None:  # a collective cannot sum encoded payloads
             return self._start_all_reduce(request, peers.group, step, bucket)
-        return self._start_pairs(request, peers, step, bucket)
+        return self._start_point_to_point(request, peers, step, bucket)
 
     def _start_all_reduce(self, request: Send, group: tuple[int, ...], step: int, bucket: int) -> Pending:
-        """Start one All-Reduce for a group's mean; half precision is summed in float32."""
+        """Start averaging a payload over a group of workers with one All-Reduce; half precision is summed in
+        float32.
+        """
         payload = request.payload
         dtype = torch.float32 if payload.dtype in HALF_DTYPES else payload.dtype
-        buffer = self._get_buffer(bucket, 0, payload, dtype).copy_(payload)
+        buffer = self._get_receive_buffer(bucket, 0, payload, dtype).copy_(payload)
         others = tuple(j for j in group if j != self.local[0])
         with self._waiter.translate_errors(others, step):
             work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
-        self._count_sent(ring_traffic_factor(len(group)) * buffer.nbytes)
-        self._count_ring(self.sent_to, group, buffer)
-        answer = partial(divide_sum, request, buffer, len(group))
-        return Pending(request.round, cache(partial(self._wait, [(others, work)], step, payload)), answer)
+        self._add_sent_bytes(ring_traffic_factor(len(group)) * buffer.nbytes)
+        self._add_ring_all_reduce_bytes(self.sent_to, group, buffer)
+        answer = partial(divide_sum_by_workers, request, buffer, len(group))
+        return Pending(
+            request.round, cache(partial(self._wait_for_work, [(others, work)], step, payload)), answer
+        )
 
-    def _start_pairs(self, request: Send, peers: _Peers, step: int, bucket: int) -> Pending:
+    def _start_point_to_point(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> Pending:
         """Start point-to-point messages to and from the neighbours."""
         me, round, payload = self.local[0], request.round, request.payload
         senders, receivers, _ = peers
-        inbox = [self._get_buffer(bucket, k, payload, payload.dtype) for k in range(len(senders))]
-        self._count_sent(len(receivers) * payload.numel() * payload.element_size())
+        inbox = [self._get_receive_buffer(bucket, k, payload, payload.dtype) for k in range(len(senders))]
+        self._add_sent_bytes(len(receivers) * payload.numel() * payload.element_size())
         outbox = [(j, payload) for j in receivers]
         waits = self._post_messages(step, bucket, 0, list(zip(senders, inbox, strict=True)), outbox)
         received = iter(inbox)
         terms = [  # in the order of their senders
             ((payload if j == me else next(received))[0], weight) for j, weight in round.rows[me]
         ]
-        answer = partial(sum_received, request, terms, self._combine)
-        return Pending(round, cache(partial(self._wait, waits, step, payload)), answer)
+        answer = partial(sum_received_payloads, request, terms, self._combine)
+        return Pending(round, cache(partial(self._wait_for_work, waits, step, payload)), answer)
 
-    def _start_sharded(self, request: Send, shards: Shards, step: int, bucket: int) -> Pending:
-        """Start an average over two hosts, in which this worker sends the other host only its shard."""
+    def _start_hierarchical_average(self, request: Send, shards: Shards, step: int, bucket: int) -> Pending:
+        """Start a hierarchical average over two hosts, in which each worker sends only its own slice of the
+        payload to the other host.
+        """
         payload, count = request.payload, len(shards.inside)
-        size, place = shard_length(payload.numel(), count), shards.inside.index(self.local[0])
+        size, place = compute_shard_length(payload.numel(), count), shards.inside.index(self.local[0])
         mine = min(size, max(0, payload.numel() - place * size))
         sent = payload.numel() - mine + (count - 1 + bool(shards.across)) * mine
-        self._count_sent(sent * payload.element_size())
-        space = self._get_buffer(bucket, -1, payload, payload.dtype, (count + 1) * size)[0]
+        self._add_sent_bytes(sent * payload.element_size())
+        space = self._get_receive_buffer(bucket, -1, payload, payload.dtype, (count + 1) * size)[0]
 
         def swap(phase: int, inbox: Messages, outbox: Messages) -> None:
-            self._wait(self._post_messages(step, bucket, phase, inbox, outbox), step, payload)
+            self._wait_for_work(self._post_messages(step, bucket, phase, inbox, outbox), step, payload)
 
         work = partial(average_shards, payload[0], shards, place, space, swap, self._combine)
         arrive = self.run_in_background(work, payload)
@@ -255,17 +275,19 @@ class Processes:
         into = request.into
         return Pending(request.round, arrive, lambda: average if into is None else into.copy_(average))
 
-    def _count_sent(self, sent: float) -> None:
+    def _add_sent_bytes(self, sent: float) -> None:
         with self._counter_lock:  # two threads begin exchanges
             self.sent_bytes += sent
 
-    def _count_ring(self, counts: list[float], group: Sequence[int], tensor: Tensor) -> None:
+    def _add_ring_all_reduce_bytes(self, counts: list[float], group: Sequence[int], tensor: Tensor) -> None:
         following = group[(group.index(self.local[0]) + 1) % len(group)]
         with self._counter_lock:
             counts[following] += ring_traffic_factor(len(group)) * tensor.nbytes
 
     def _post_messages(self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages) -> Waits:
-        """Post the receives and then the sends, skipping empty tensors, and return their work handles."""
+        """Start the point-to-point receives of ``inbox`` and then the sends of ``outbox``, both ``(worker,
+        tensor)`` pairs, and return their work handles. Empty tensors are skipped.
+        """
         tag = (
             step % (2**31 // (_TAG_BUCKETS * _TAG_PHASES)) * (_TAG_BUCKETS * _TAG_PHASES)
             + bucket * _TAG_PHASES
@@ -293,20 +315,22 @@ class Processes:
                 return [(peers, work) for work in dist.batch_isend_irecv(ops)]
             return [((j,), call(box, None, group, tag, j)) for call, box, j in calls]
 
-    def _wait(self, waits: Waits, step: int, like: Tensor) -> None:
+    def _wait_for_work(self, waits: Waits, step: int, like: Tensor) -> None:
         if self._nccl and like.is_cuda:
-            self._join_stream(partial(self._waiter.wait, waits, step, nccl=True))
+            self._run_stream_wait(partial(self._waiter.wait, waits, step, nccl=True))
         else:
             self._waiter.wait(waits, step)
 
-    def _join_stream(self, wait: Callable[[], T]) -> T:
-        """Run a stream's wait, and count its time unless it is on the side stream."""
-        return wait() if on_gossip_stream() else self._waiter.join_stream(wait)
+    def _run_stream_wait(self, wait: Callable[[], T]) -> T:
+        """Call ``wait``, which makes the current CUDA stream wait for communication, and count that as
+        waiting time unless the current stream is gossip's own side stream.
+        """
+        return wait() if is_on_gossip_stream() else self._waiter.time_stream_wait(wait)
 
-    def _get_buffer(
+    def _get_receive_buffer(
         self, bucket: int, k: int, like: Tensor, dtype: torch.dtype, length: int | None = None
     ) -> Tensor:
-        """Return the ``k``-th receive buffer of a bucket, allocating it on first use."""
+        """Return a bucket's reusable receive buffer number ``k``, allocating it on first use."""
         shape = like.shape if length is None else torch.Size((1, length))
         buffer = self._buffers.get((bucket, k, dtype))
         if buffer is None or buffer.shape != shape or buffer.device != like.device:
@@ -315,16 +339,18 @@ class Processes:
         return buffer
 
     def run_in_background(self, work: Callable[[], T], like: Tensor | None = None) -> Callable[[], T]:
-        """Start work on a side stream if NCCL sends tensors ``like`` this, and otherwise on a thread."""
+        """Start ``work`` in the background, and return a function that waits for its result. It runs on a
+        CUDA side stream if NCCL sends tensors on the device of ``like``, and otherwise on a thread.
+        """
         if self._nccl and (like is None or like.is_cuda):
-            return partial(self._join_stream, on_stream(work))
+            return partial(self._run_stream_wait, on_stream(work))
         return partial(self._waiter.join, self._background.begin(work), self._list_other_workers())
 
     def average_(self, tensor: Tensor) -> Tensor:
         """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
         total = tensor.to(torch.float32) if tensor.dtype in HALF_DTYPES else tensor
         self._run_collective(dist.all_reduce, total)
-        self._count_ring(self.averaged_to, range(self.workers), total)
+        self._add_ring_all_reduce_bytes(self.averaged_to, range(self.workers), total)
         return tensor.copy_(total.div_(self.workers))
 
     def broadcast_(self, tensor: Tensor) -> Tensor:
@@ -341,14 +367,18 @@ class Processes:
                 "set GLOO_SOCKET_IFNAME to the network interface on every host, or keep the model on the GPU",
             )
         if tensor.is_cuda and self._open_groups.shared is not None:
-            group = self._borrow_group(tensor)
+            group = self._get_user_process_group(tensor)
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             collective(tensor, group=group)
             if tensor.is_cuda:  # NCCL's deadline counts from queueing, so a whole model must not queue up
                 torch.cuda.current_stream(tensor.device).synchronize()
 
-    def _borrow_group(self, tensor: Tensor) -> Any:
-        """Return the script's group once all workers are here, so that none is in a collective of its own."""
+    def _get_user_process_group(self, tensor: Tensor) -> Any:
+        """Return the training script's own process group, for a blocking collective on a GPU tensor.
+
+        It first checks that all workers are about to send a tensor of the same size and dtype, so that none
+        is still in one of the script's collectives.
+        """
         own = f"{tensor.numel()} elements of {tensor.dtype}"
         if others := {worker: sent for worker, sent in enumerate(self.gather(own)) if sent != own}:
             shown = format_by_worker({worker: f"{sent!s:.80}" for worker, sent in others.items()})
@@ -360,13 +390,17 @@ class Processes:
         return self._open_groups.shared
 
     def gather(self, value: Any) -> list[Any]:
-        """Return every worker's value, from the processes that hold the same shard. Collective."""
+        """Gather a Python value from all the workers; with sharded models, among the processes that hold the
+        same shard. Collective.
+        """
         group = self._open_groups.calls
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             return gather(value, group)
 
     def gather_shards(self, value: T) -> list[T]:
-        """Return the value of every process of this worker. Collective among them."""
+        """Gather a Python value from all the processes that share this worker's sharded model. Collective
+        among them.
+        """
         if (group := self._open_groups.shards) is None:
             return [value]
         with self._waiter.translate_errors(self.local, -1):
@@ -374,7 +408,7 @@ class Processes:
 
     def explain(self, error: Exception) -> PeerLost:
         """Return an error that names the lost worker, for a failed collective of torch or the script."""
-        self._notes.post_waiting(-1, self._list_other_workers())
+        self._notes.post_waiting_status(-1, self._list_other_workers())
         return self._notes.explain(self._list_other_workers(), -1, describe_cause(error))
 
     def shorten_deadline(self, seconds: float) -> None:
@@ -382,7 +416,8 @@ class Processes:
         self._waiter.shorten_deadline(seconds)
 
     def interrupt(self) -> None:
-        """Make all exchanges over gloo fail, here and at the neighbours; collective calls keep working.
+        """Abort all gossip exchanges over gloo, on this worker and its neighbours; blocking collectives such
+        as :meth:`gather` keep working.
 
         Any thread may call it. gloo cannot cancel, but it closes a group's connections when a wait times out.
         """
@@ -397,7 +432,7 @@ class Processes:
 
     def close(self, step: int) -> None:
         """Tell the other workers that this process ends normally after ``step`` steps."""
-        self._notes.post_ended(step)
+        self._notes.post_ended_status(step)
 
     def release(self) -> None:
         """Free threads, process groups and buffers permanently, once nothing is in flight. Collective."""
@@ -414,7 +449,8 @@ class Processes:
 
 
 def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Processes:
-    """Open a transport, and destroy the process groups that earlier trainings left. Collective.
+    """Open a torch.distributed transport, and destroy the unused process groups of earlier training runs in
+    this process. Collective.
 
     It gets a group for rounds only when a topology is prepared on it.
     """
@@ -424,5 +460,5 @@ def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Processes:
 
 
 def gather_processes(transport: Transport, value: Any) -> list[Any]:
-    """Return the value of every process of every worker. Collective."""
+    """Gather a Python value from every process, including each shard of a sharded worker. Collective."""
     return [item for worker in transport.gather(transport.gather_shards(value)) for item in worker]

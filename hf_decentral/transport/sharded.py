@@ -17,39 +17,47 @@ Swap = Callable[[int, Messages, Messages], None]
 """``swap(phase, inbox, outbox)`` receives and sends messages, and returns when all are complete."""
 
 
-def shard_length(elements: int, workers: int) -> int:
+def compute_shard_length(elements: int, workers: int) -> int:
     """Return the number of elements in each worker's shard; the last shards may be shorter."""
     return -(-elements // workers)
 
 
 def average_shards(
-    payload: Tensor, shards: Shards, place: int, space: Tensor, swap: Swap, combine: Combiner
+    payload: Tensor,
+    shards: Shards,
+    local_rank: int,
+    buffer: Tensor,
+    send_and_receive: Swap,
+    combine: Combiner,
 ) -> None:
-    """Sum this worker's shard inside the host, average it with the other host's, and gather all shards.
+    """Average a vector over the workers of two hosts: reduce-scatter it inside this host, average this
+    worker's shard with the other host's, and all-gather the shards inside the host.
 
     Inside the host, each shard goes point to point to the worker that sums it. That sends as few bytes as a
     collective, takes one step, needs no process group, and identifies a lost worker. Half precision is summed
     in float32, and rounded once for the host and once for both hosts.
 
     Args:
-        payload: ``[P]``, only read.
-        place: this worker's index in its host.
-        space: ``[(m + 1) * size]`` for ``m`` workers per host and shards of ``size`` elements. The first
+        payload: the flat vector to average; only read.
+        local_rank: this worker's index in its host.
+        buffer: ``[(m + 1) * size]`` for ``m`` workers per host and shards of ``size`` elements. The first
             ``m`` slots receive from this host and end as the average; the last receives from the other.
     """
     inside = shards.inside
-    size = shard_length(len(payload), len(inside))
+    size = compute_shard_length(len(payload), len(inside))
     parts = [payload[k * size : (k + 1) * size] for k in range(len(inside))]
-    slots = [space[k * size : (k + 1) * size] for k in range(len(inside) + 1)]
-    mine = parts[place]
-    others = [k for k in range(len(inside)) if k != place]
+    slots = [buffer[k * size : (k + 1) * size] for k in range(len(inside) + 1)]
+    mine = parts[local_rank]
+    others = [k for k in range(len(inside)) if k != local_rank]
 
     received = [slot[: len(mine)] for slot in slots]
-    own = received[place].copy_(mine)
-    swap(1, [(inside[k], received[k]) for k in others], [(inside[k], parts[k]) for k in others])
+    own = received[local_rank].copy_(mine)
+    send_and_receive(1, [(inside[k], received[k]) for k in others], [(inside[k], parts[k]) for k in others])
     combine(received[:-1], [1 / len(inside)] * len(inside), own)
     if shards.across:
-        partner, weight = shards.across[place], shards.weight
-        swap(2, [(partner, received[-1])], [(partner, own)])
+        partner, weight = shards.across[local_rank], shards.weight
+        send_and_receive(2, [(partner, received[-1])], [(partner, own)])
         combine([own, received[-1]], [1 - weight, weight], own)
-    swap(3, [(inside[k], slots[k][: len(parts[k])]) for k in others], [(inside[k], own) for k in others])
+    send_and_receive(
+        3, [(inside[k], slots[k][: len(parts[k])]) for k in others], [(inside[k], own) for k in others]
+    )

@@ -14,7 +14,9 @@ DEVICES_WITH_STREAMS = ("cuda", "xpu", "npu")
 
 
 class Stopwatch:
-    """Times spans on the host, or between events of the current stream if ``on_gpu``."""
+    """Adds up measured durations, by the host's clock or, if ``on_gpu`` is set, by CUDA events on the current
+    stream.
+    """
 
     def __init__(self) -> None:
         self.on_gpu = False
@@ -23,37 +25,37 @@ class Stopwatch:
 
     @property
     def seconds(self) -> float:
-        """The sum of all spans; one of a stream counts once the GPU has passed it."""
-        self._add_finished()
+        """Total seconds measured; an interval on the GPU counts once it has finished."""
+        self._add_finished_gpu_intervals()
         return self._seconds
 
-    def _add_finished(self) -> None:
+    def _add_finished_gpu_intervals(self) -> None:
         while self._spans and self._spans[0][1].query():
             began, ended = self._spans.popleft()
             self._seconds += began.elapsed_time(ended) / 1000
 
-    def record_time(self) -> Any:
-        """Return the present moment, for :meth:`add_since`."""
+    def record_timestamp(self) -> Any:
+        """Return a timestamp for :meth:`add_time_since`: the host's clock, or a recorded CUDA event."""
         if not self.on_gpu:
             return time.perf_counter()
         event = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
         event.record()
         return event
 
-    def add_since(self, began: Any) -> None:
-        """Add the span from a :meth:`record_time` until now."""
+    def add_time_since(self, began: Any) -> None:
+        """Add the time since ``began``, a timestamp from :meth:`record_timestamp`, to the total."""
         if self.on_gpu:
-            self._spans.append((began, self.record_time()))
-            self._add_finished()
+            self._spans.append((began, self.record_timestamp()))
+            self._add_finished_gpu_intervals()
         else:
-            self._seconds += self.record_time() - began
+            self._seconds += self.record_timestamp() - began
 
     @contextmanager
     def time_block(self) -> Iterator[None]:
         """Return a context whose duration is added to the total."""
-        began = self.record_time()
+        began = self.record_timestamp()
         yield
-        self.add_since(began)
+        self.add_time_since(began)
 
 
 def read_clock(device: torch.device) -> float:

@@ -22,8 +22,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Send:
-    """A request to send a payload in a round; its result is ``sum_j w_ij payload_j`` for each local
-    worker."""
+    """An averaging method's request to send a payload to the neighbours in a gossip round. The result is each
+    local worker's weighted sum of its own and the received payloads.
+    """
 
     round: Round  # who receives from whom, with which weight
     # `[W, P]`, one row for each worker of this process. It is not copied, so it must not be written
@@ -38,7 +39,7 @@ class Send:
 
 
 class Transport(Protocol):
-    """Sends the tensors of a round among ``workers`` workers, of which ``local`` are in this process.
+    """The interface that moves tensors between workers, either across processes or inside one.
 
     Attributes:
         workers: number of workers of the whole run.
@@ -60,7 +61,7 @@ class Transport(Protocol):
         """Create the process groups that a topology's rounds need. Collective."""
 
     def start(self, request: Send, step: int, bucket: int) -> Pending:
-        """Begin an exchange and return at once.
+        """Start sending a payload to the neighbours, and return a handle to wait for.
 
         Args:
             request: what to send along which round.
@@ -69,24 +70,30 @@ class Transport(Protocol):
         """
 
     def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
-        """Start work that overlaps with compute and may exchange; jobs run in the order given.
+        """Start a job in the background, overlapped with compute. Jobs may communicate, and run in the order
+        in which they were started.
 
         Returns:
             A function that waits for the work and returns its result, or raises its error.
         """
 
     def average_(self, tensor: Tensor) -> Tensor:
-        """Replace every row of ``[W, ...]`` by the mean over all workers. Collective, blocking."""
+        """Replace every row of a tensor ``[local workers, ...]`` by the mean over all workers. Collective,
+        blocking.
+        """
 
     def broadcast_(self, tensor: Tensor) -> Tensor:
-        """Replace a tensor (no worker axis) by worker 0's. Collective, blocking."""
+        """Overwrite a tensor, which has no leading axis of workers, with worker 0's. Collective, blocking."""
 
     def gather(self, value: Any) -> list[Any]:
-        """Return every worker's value, in order. Collective, blocking. Sharded workers gather among the
-        processes that hold the same shard."""
+        """Gather a Python value from all the workers, in order; with sharded models, among the processes that
+        hold the same shard. Collective, blocking.
+        """
 
     def gather_shards(self, value: T) -> list[T]:
-        """Return the value of every process of this worker. Collective among them, blocking."""
+        """Gather a Python value from all the processes that share this worker's sharded model. Collective
+        among them, blocking.
+        """
 
     def shorten_deadline(self, seconds: float) -> None:
         """Make exchanges fail that have not arrived ``seconds`` from now, because this process is ending."""

@@ -95,7 +95,7 @@ def test_a_spike_does_not_return_after_a_resume_in_other_bits(code):
     before.reduce_({"w": 1000 * noise(0, 2, 256, 256)})
     after = SimulatedAllReduce(code, named)
     for saved, worker in zip(before.workers, after.workers, strict=True):
-        assert not worker.load(saved.copy_residuals())
+        assert not worker.load_residuals(saved.copy_residuals())
     after.reduce_({"w": (mean := noise(1, 2, 256, 256))})
     assert mean.std() < 1
 

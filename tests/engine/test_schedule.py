@@ -11,7 +11,7 @@ from torch import Tensor
 
 from hf_decentral import gossip
 from hf_decentral.engine import decentralize
-from hf_decentral.engine.schedule import Schedule
+from hf_decentral.engine.schedule import ConsensusSchedule
 from hf_decentral.topology import above, build, every
 from hf_decentral.transport import Memory
 from tests.engine.cases import parameters, train_one, train_stacked
@@ -20,8 +20,8 @@ from tests.processes import run
 WORKERS = 4
 
 
-def asked(least: float, workers: int) -> Schedule:
-    return Schedule(above(least, build("one_peer_exponential", workers)), Memory(workers))
+def asked(least: float, workers: int) -> ConsensusSchedule:
+    return ConsensusSchedule(above(least, build("one_peer_exponential", workers)), Memory(workers))
 
 
 def exact(flats: list[Tensor]) -> float:
@@ -34,8 +34,8 @@ def test_the_sketch_tells_the_consensus_distance(dtype: torch.dtype) -> None:
     common = [torch.randn(p, generator=generator) for p in (70_000, 5_001, 16, 300)]
     flats = [(c + 0.1 * torch.randn(6, len(c), generator=generator)).to(dtype) for c in common]
     schedule = asked(1.0, 6)
-    schedule.start_estimate(flats, 0)
-    schedule.read_estimate()
+    schedule.start_distance_estimate(flats, 0)
+    schedule.wait_for_distance_estimate()
     # Its own standard error is 9 % of the square.
     assert schedule.distance == pytest.approx(exact(flats), rel=0.15)
 
@@ -45,29 +45,29 @@ def test_the_sketch_is_right_on_average() -> None:
     schedule, ratios = asked(1.0, 3), []
     for step in range(200):
         flats = [torch.randn(3, 2_000, generator=generator, dtype=torch.float64)]
-        schedule.start_estimate(flats, step)
-        schedule.read_estimate()
+        schedule.start_distance_estimate(flats, step)
+        schedule.wait_for_distance_estimate()
         ratios.append((schedule.distance / exact(flats)) ** 2)
     assert sum(ratios) / 200 == pytest.approx(1.0, abs=4 * 0.09 / math.sqrt(200))
 
 
 def test_equal_workers_are_at_no_distance_and_one_without_a_number_asks_for_a_round() -> None:
     schedule = asked(1e-3, 4)
-    schedule.start_estimate([torch.randn(1, 10_000).mul(100).expand(4, -1).contiguous()], 0)
+    schedule.start_distance_estimate([torch.randn(1, 10_000).mul(100).expand(4, -1).contiguous()], 0)
     assert schedule(1).idle
     assert schedule.distance < 1e-3
     flat = torch.zeros(4, 100)
     flat[2, 7] = math.nan
-    schedule.start_estimate([flat], 1)
+    schedule.start_distance_estimate([flat], 1)
     assert not schedule(2).idle
 
 
 def test_rounds_come_in_their_order_and_none_is_left_out() -> None:
     inner = build("one_peer_exponential", 8)
-    schedule = Schedule(above(1.0, inner), Memory(8))
+    schedule = ConsensusSchedule(above(1.0, inner), Memory(8))
     begun = []
     for step in range(12):
-        schedule.start_estimate([torch.arange(8.0).unsqueeze(1) * (1 if step % 3 else 0)], step)
+        schedule.start_distance_estimate([torch.arange(8.0).unsqueeze(1) * (1 if step % 3 else 0)], step)
         if not schedule(step + 1).idle:
             begun.append(schedule(step + 1))
     assert begun == [inner(k) for k in range(8)]
@@ -171,25 +171,25 @@ def test_a_resumed_run_equals_an_uninterrupted_one(order: str) -> None:
 
 def test_looking_at_the_next_round_decides_nothing() -> None:
     inner = build("one_peer_exponential", 4)
-    schedule = Schedule(above(1.0, inner), Memory(4))
-    schedule.start_estimate([torch.arange(4.0).unsqueeze(1).contiguous()], 0)
-    assert [schedule.peek(1) for _ in range(3)] == [inner(0)] * 3
-    assert schedule(1) == inner(0) == schedule.peek(1)
-    assert schedule.peek(2) == inner(1)
+    schedule = ConsensusSchedule(above(1.0, inner), Memory(4))
+    schedule.start_distance_estimate([torch.arange(4.0).unsqueeze(1).contiguous()], 0)
+    assert [schedule.peek_round(1) for _ in range(3)] == [inner(0)] * 3
+    assert schedule(1) == inner(0) == schedule.peek_round(1)
+    assert schedule.peek_round(2) == inner(1)
 
 
 def test_a_round_that_is_idle_by_itself_is_begun_again_too() -> None:
     inner = every(2, build("one_peer_exponential", 4))
     flat = [torch.arange(4.0).unsqueeze(1).contiguous()]
     for stop in range(1, 6):
-        schedule = Schedule(above(1.0, inner), Memory(4))
+        schedule = ConsensusSchedule(above(1.0, inner), Memory(4))
         begun = []
         for step in range(6):
-            schedule.start_estimate(flat, step)
+            schedule.start_distance_estimate(flat, step)
             begun.append(schedule(step + 1))
             if step + 1 == stop:
                 state = schedule.state_dict(stop, combined=False)
-                schedule = Schedule(above(1.0, inner), Memory(4))
+                schedule = ConsensusSchedule(above(1.0, inner), Memory(4))
                 schedule.load_state_dict(state)
                 assert schedule(stop) == begun[-1]
         assert begun == [inner(k) for k in range(6)]

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.groups import Groups, add_gloo_backend
+from hf_decentral.transport.groups import TransportGroups, add_gloo_backend
 from hf_decentral.transport.layout import ShardLayout, destroy_group
 from hf_decentral.transport.processes import Processes, get_backend, get_comm_device
 from tests.processes import run
@@ -63,7 +63,7 @@ def test_gloo_is_added_to_nccl_only_where_it_connects():
 def _released(rank):
     process, kept, counts = psutil.Process(), [], []
     for averaging in ("plain", "int4", "plain", "int4"):
-        groups = Groups.open(ShardLayout.from_mesh(None), timedelta(seconds=20))
+        groups = TransportGroups.open(ShardLayout.from_mesh(None), timedelta(seconds=20))
         transport = Processes(20, groups=groups)
         del groups
         optimizer = torch.optim.SGD(torch.nn.Linear(8, 8).parameters())

@@ -1,9 +1,9 @@
-"""The thread that watches a Waiter."""
+"""The thread that watches a DeadlineWaiter."""
 
 import threading
 from itertools import count
 
-from hf_decentral.transport.exchange import Waiter
+from hf_decentral.transport.exchange import DeadlineWaiter
 
 
 def watcher_that_frees_its_waiter(at):
@@ -17,7 +17,7 @@ def watcher_that_frees_its_waiter(at):
 
     threading.settrace(trace)
     try:
-        waiters = [Waiter(None, deadline_seconds=0.004, timed=True)]
+        waiters = [DeadlineWaiter(None, deadline_seconds=0.004, timed=True)]
         thread = waiters[0]._watcher
         held.append(waiters.pop())
         thread.join(30)
