@@ -212,7 +212,7 @@ def checkpoint_mismatch_error(saved: str, expected: str) -> MismatchError:
     )
 
 
-def refer_to_worker(reporter: int, error: DecentralizedError) -> None:
+def shorten_duplicate_error(reporter: int, error: DecentralizedError) -> None:
     """Shorten an error's message in place to its first line and a note that worker ``reporter`` prints the
     full text, so that the log does not repeat it for every worker.
     """

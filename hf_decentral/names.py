@@ -16,7 +16,7 @@ from hf_decentral.errors import unknown_name
 R = TypeVar("R")
 
 
-class Table(dict[str, R]):
+class NameTable(dict[str, R]):
     """A registry of the choices for one setting, such as all topologies, as a dict by name. An unknown name
     raises a SettingsError that suggests the nearest one.
 
@@ -45,7 +45,7 @@ def import_object(path: str) -> Any:
 
 @dataclass(frozen=True)
 class Row:
-    """One choice in a :class:`Table`, such as a topology or an optimizer: how to build it, and its
+    """One choice in a :class:`NameTable`, such as a topology or an optimizer: how to build it, and its
     description.
 
     Attributes:
@@ -66,7 +66,7 @@ class Row:
         return import_object(self.home) if isinstance(self.home, str) else self.home
 
 
-class Call(NamedTuple):
+class ParsedCall(NamedTuple):
     """A parsed expression such as ``top_k(0.01)``: its name and its arguments, which are constants or nested
     expressions. ``arguments`` is None if there are no parentheses.
     """
@@ -75,7 +75,7 @@ class Call(NamedTuple):
     arguments: tuple[Any, ...] | None = None
 
 
-def parse(text: str) -> Call:
+def parse_call(text: str) -> ParsedCall:
     """Parse an expression such as ``"choco(top_k(0.01), 0.5)"`` into its name and arguments.
 
     Raises:
@@ -85,20 +85,20 @@ def parse(text: str) -> Call:
         call = _parse_node(ast.parse(text.strip(), mode="eval").body)
     except SyntaxError as error:
         raise ValueError(str(error)) from error
-    if not isinstance(call, Call):
+    if not isinstance(call, ParsedCall):
         raise ValueError(f"{text!r} is not a name")
     return call
 
 
 def _parse_node(node: ast.expr) -> Any:
     if isinstance(node, ast.Name):
-        return Call(node.id)
+        return ParsedCall(node.id)
     if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and not node.keywords:
-        return Call(node.func.id, tuple(map(_parse_node, node.args)))
+        return ParsedCall(node.func.id, tuple(map(_parse_node, node.args)))
     return ast.literal_eval(node)
 
 
-def split(text: str) -> list[str]:
+def split_outside_parentheses(text: str) -> list[str]:
     """Split a list at its commas, but not at those inside parentheses: ``ddp,every(8, ring)``."""
     parts, depth = [""], 0
     for letter in text:

@@ -34,7 +34,7 @@ def assign_colours(methods: Iterable[str]) -> dict[str, str]:
     return chosen
 
 
-def figure(width: float, height: float) -> Any:
+def create_figure(width: float, height: float) -> Any:
     """Return an empty figure of the given size in inches; it needs no display.
 
     Raises:
@@ -51,7 +51,7 @@ def figure(width: float, height: float) -> Any:
     return Figure(figsize=(width, height), layout="constrained")
 
 
-def label_ends(axes: Any, lines: Iterable[Any], size: float = 9) -> None:
+def label_line_ends(axes: Any, lines: Iterable[Any], size: float = 9) -> None:
     """Label each line to the right of the axes, as close as possible to the height where it ends.
 
     This replaces a legend, which would cover the curves. Call it after setting the axes' limits.
@@ -87,7 +87,7 @@ def save(figure: Any, path: Path, kind: str | None = None) -> None:
     """Save a figure, creating its folder if needed.
 
     Args:
-        figure: from :func:`figure`.
+        figure: from :func:`create_figure`.
         path: the file.
         kind: the format; None: inferred from the file's extension.
 

@@ -108,7 +108,7 @@ class Round:
         return tuple(groups)
 
     @cached_property
-    def mutual(self) -> bool:
+    def is_symmetric(self) -> bool:
         """Whether the weights are symmetric: ``w_ij = w_ji`` for all workers."""
         weights = [dict(row) for row in self.rows]
         return all(
@@ -138,7 +138,7 @@ class Round:
         return tuple(map(tuple, matchings))
 
     @cached_property
-    def swaps(self) -> tuple[Round, ...]:
+    def pairwise_rounds(self) -> tuple[Round, ...]:
         """This round split into pairwise exchanges: one round for each set of disjoint pairs in
         :attr:`matchings`, in which partners swap their values.
         """

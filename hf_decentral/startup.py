@@ -76,14 +76,14 @@ def find_launcher_config() -> Path | None:
     The launcher does not pass the name on, but it is a parent of every worker that it starts (not with
     mpirun, SLURM or a notebook; ``DECENTRAL_CONFIG=file`` works everywhere).
     """
-    for words, folder in _parents():
+    for words, folder in _list_parent_commands():
         flags = _extract_launcher_flags(words)
         if flags is not None:
             return _find_config_file(flags, folder)
     return None
 
 
-def _parents() -> list[tuple[list[str], Path]]:
+def _list_parent_commands() -> list[tuple[list[str], Path]]:
     """Return the command line and working directory of each parent process, nearest first."""
     import psutil
 
@@ -134,7 +134,7 @@ def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
 # ---- the hook ----
 
 
-def mark_running() -> None:
+def mark_worker_redirected() -> None:
     """Record in the environment that this worker already runs under ``hf_decentral.run``, so that the
     start-up hook restarts neither it nor its helper processes.
     """
@@ -157,7 +157,9 @@ def _has_decentral_settings() -> bool:
     """Return whether this process is a worker whose environment or config file has decentralized settings."""
     ranked, by_accelerate = "LOCAL_RANK" in os.environ, "ACCELERATE_MIXED_PRECISION" in os.environ
     # A single process of `accelerate launch` has no rank.
-    if not ranked and not any(_extract_launcher_flags(words) is not None for words, _ in _parents()[:1]):
+    if not ranked and not any(
+        _extract_launcher_flags(words) is not None for words, _ in _list_parent_commands()[:1]
+    ):
         return False
     if any(value and _VARIABLE.match(name) for name, value in os.environ.items()):
         return True
@@ -178,12 +180,12 @@ def _is_spawned_by_script(command: PythonCommand) -> bool:
     """Return whether the training script itself, not a launcher, started this worker, as Lightning does.
     Worker 0 then runs without the start-up hook.
     """
-    parents = [] if "TORCHELASTIC_RUN_ID" in os.environ else _parents()
+    parents = [] if "TORCHELASTIC_RUN_ID" in os.environ else _list_parent_commands()
     first = parse_python_command(parents[0][0][1:]) if parents else None
     return first is not None and Path(first.program).name == Path(command.program).name
 
 
-def redirect(argv: Sequence[str]) -> list[str] | None:
+def build_redirect_arguments(argv: Sequence[str]) -> list[str] | None:
     """Return the interpreter arguments that restart this process through ``hf_decentral.run``; None if it
     should run unchanged.
     """
@@ -208,5 +210,5 @@ def redirect(argv: Sequence[str]) -> list[str] | None:
     return [*command.flags, "-m", "hf_decentral.run", *named, *command.arguments]
 
 
-if __name__ == "startup_hook" and (redirected := redirect(sys.orig_argv[1:])):
+if __name__ == "startup_hook" and (redirected := build_redirect_arguments(sys.orig_argv[1:])):
     os.execv(sys.executable, [sys.executable, *redirected])

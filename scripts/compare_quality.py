@@ -41,8 +41,8 @@ from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser
 
 from hf_decentral import topology as topologies
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.codecs.tiles import bits_per_number
-from hf_decentral.config.strategy import split_switch
+from hf_decentral.codecs.tiles import compute_bits_per_element
+from hf_decentral.config.strategy import split_all_reduce_switch
 from hf_decentral.engine import averaged, decentralize, gossip
 from hf_decentral.engine.consensus import average_moments
 from hf_decentral.engine.reduction import SimulatedAllReduce
@@ -107,7 +107,7 @@ class Run:
     @property
     def all_reduce_start(self) -> int | None:
         """The step from which gradients are averaged by All-Reduce, or None for pure gossip."""
-        return 0 if self.method == "allreduce" else split_switch(self.topology)[1]
+        return 0 if self.method == "allreduce" else split_all_reduce_switch(self.topology)[1]
 
     @property
     def replicas(self) -> int:
@@ -193,7 +193,9 @@ def build_optimizer(run: Run, stack: StackedReplicas) -> torch.optim.Optimizer:
     if run.all_reduce_start is None:
         topology = topologies.build(run.topology, run.workers)
     else:
-        topology = build_gossip_phase(split_switch(run.topology)[0], run.all_reduce_start, run.workers)
+        topology = build_gossip_phase(
+            split_all_reduce_switch(run.topology)[0], run.all_reduce_start, run.workers
+        )
     if run.complete_steps:
         topology = topologies.then(topologies.build("complete", run.workers), run.complete_steps, topology)
     local: torch.optim.Optimizer
@@ -267,7 +269,7 @@ def count_gradient_bits(run: Run, named: dict[str, Tensor], low_rank: dict[int, 
     """Return the bits per parameter that a compressed All-Reduce step sends, overhead included."""
     shapes = {name: p.shape[1:] for name, p in named.items()}
     if run.gradients in QUANTIZED:
-        return bits_per_number(
+        return compute_bits_per_element(
             dict(reversed(shapes.items())), run.workers, QUANTIZED[run.gradients], on_cpu=True
         )
     if not low_rank:

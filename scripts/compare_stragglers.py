@@ -19,9 +19,9 @@ from hf_decentral.errors import DecentralizedError, no_traceback
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import problems
 from hf_decentral.simulator.asynchronous import Asynchronous
-from hf_decentral.simulator.deadline import with_deadline
+from hf_decentral.simulator.deadline import apply_compute_deadline
 from hf_decentral.simulator.lockstep import Simulation
-from hf_decentral.simulator.results import Setup
+from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.timing import Cluster
 
 WORKERS, WIDTH, RECORD = 8, 32, 4
@@ -41,10 +41,10 @@ def measure_time_to_loss(
     # SGD with momentum is linear, so averaging all parameters after each step is All-Reduce exactly.
     name, topology = ("dpsgd", "complete") if method.startswith("allreduce") else (method, "ring")
     algorithm = replace(algorithms.build(name), lr=lr, settings={"momentum": momentum})
-    setup = Setup(problem, algorithm, topology, WORKERS, problem.batch, seed)
+    setup = SimulationSettings(problem, algorithm, topology, WORKERS, problem.batch, seed)
     cluster = Cluster(COMPUTE, slow={0: slow}, link=args.link)
     if method.endswith("deadline"):
-        cluster = with_deadline(cluster, DEADLINE, setup)
+        cluster = apply_compute_deadline(cluster, DEADLINE, setup)
     run = (Asynchronous if algorithm.alone else Simulation)(setup, cluster=cluster)
     while run.done < args.steps and run.seconds < limit:
         try:

@@ -31,13 +31,13 @@ from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.checkpoint.folder import lacks_mean
+from hf_decentral.checkpoint.folder import lacks_averaged_weights
 from hf_decentral.errors import DataError, SettingsError, no_traceback
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.preparing import preparing
 from hf_decentral.experiments.recipe import at_least, option, parse
 from hf_decentral.experiments.trainer_log import MetricsLog
-from hf_decentral.plugin.elastic import unsupported
+from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.text import (
     TokenBatches,
     average_checkpoints,
@@ -55,7 +55,7 @@ from hf_decentral.text.metrics import find_wordnet, get_wordnet_warning
 from hf_decentral.text.models import read_inner_dropout, task_prefix
 from hf_decentral.text.pairs import clean
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
-from hf_decentral.trainer.arguments import resolve_arguments
+from hf_decentral.trainer.arguments import resolve_training_settings
 from hf_decentral.trainer.saving import RESUME_LATEST
 
 # Defaults from scratch (the paper's), and with --model.
@@ -196,8 +196,10 @@ def check_settings(s: Settings) -> None:
             "it scores --model, and would overwrite that run's results",
             "give the run's folder as --model, and a new --output_dir",
         )
-    if resolve_arguments(s).lighthouse:
-        raise unsupported("finetune_translation.py", "its batches by tokens are planned for fixed workers")
+    if resolve_training_settings(s).lighthouse:
+        raise make_unsupported_error(
+            "finetune_translation.py", "its batches by tokens are planned for fixed workers"
+        )
 
 
 def check_scoring(s: Settings) -> None:
@@ -283,7 +285,7 @@ def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
 
 def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLog]:
     """Return the Trainer, the splits, and the callback that logs and times the steps."""
-    with preparing(resolve_arguments(s).comm_timeout):  # hosts may finish hours apart
+    with preparing(resolve_training_settings(s).comm_timeout):  # hosts may finish hours apart
         model, tokenizer, data = load_model_and_data(s)
     encoded = {name: tokens for name, (_, tokens) in data.items()}
     if "validation" not in data and s.eval_strategy != "no" and not s.load_best_model_at_end:
@@ -311,7 +313,7 @@ def load_checkpoint_average(trainer: TranslationTrainer, number: int) -> None:
     saved = CheckpointDir(trainer.args.output_dir, TRAINER_PREFIX).list_complete()
     # A higher step than the last one is of another run in the same folder.
     folders = [folder for step, folder in saved.items() if step <= trainer.state.global_step]
-    folders = [folder for folder in folders if not lacks_mean(folder)]
+    folders = [folder for folder in folders if not lacks_averaged_weights(folder)]
     trainer.model.load_state_dict(average_checkpoints(folders[-number:]), strict=False)
 
 

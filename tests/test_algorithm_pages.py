@@ -20,7 +20,7 @@ from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import TABLE, Algorithm, build
 from hf_decentral.simulator.base import Problem
 from hf_decentral.simulator.lockstep import Simulation
-from hf_decentral.simulator.results import Setup
+from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.transport import Memory
 from tests.engine.cases import works
 from tests.processes import run
@@ -240,7 +240,9 @@ def test_the_index_has_every_row():
 @pytest.mark.parametrize("name", REAL)
 def test_the_index_tells_what_is_sent_and_kept(name: str):
     [(_, _, sends, keeps, _)] = [cells for cells in rows(INDEX, "name") if f"[{name}]" in cells[0]]
-    simulation = Simulation(Setup(_problem(), build(name).every(None), "ring", WORKERS, batch=4))
+    simulation = Simulation(
+        SimulationSettings(_problem(), build(name).with_period(None), "ring", WORKERS, batch=4)
+    )
     sent, steps = [], PERIOD - PERIOD % build(name).period
     for step in range(2 * steps + 1):
         if step % steps == 0:

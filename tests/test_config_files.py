@@ -39,7 +39,7 @@ READERS = {
     "launch": (lambda path: read_launch_file(path, "--config_file"), VALUES, VALUES),
     "cluster": (
         measured.read_cluster_file,
-        json.loads(json.dumps(measured.to_file_content(CLUSTER))),
+        json.loads(json.dumps(measured.serialize_cluster(CLUSTER))),
         CLUSTER,
     ),
     "prices": (prices.read_step_ratios, {"gossip": 1.1}, {"gossip": 1.1}),

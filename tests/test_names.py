@@ -8,11 +8,11 @@ import sys
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import Call, Row, Table, parse, split
+from hf_decentral.names import NameTable, ParsedCall, Row, parse_call, split_outside_parentheses
 
 
 def test_a_table_answers_with_the_nearest_name() -> None:
-    table = Table("fruit", {"pear": Row(int), "apple": Row("math.sqrt", "a root", (4,))})
+    table = NameTable("fruit", {"pear": Row(int), "apple": Row("math.sqrt", "a root", (4,))})
     assert table.names() == ["apple", "pear"]
     assert table["apple"].make(*table["apple"].defaults) == 2
     with pytest.raises(SettingsError, match=r"(?s)nknown fruit 'appel'.*'apple'"):
@@ -20,12 +20,12 @@ def test_a_table_answers_with_the_nearest_name() -> None:
 
 
 def test_expressions() -> None:
-    assert parse(" ring ") == Call("ring")
-    assert parse("a(b(1), -0.5, c)") == Call("a", (Call("b", (1,)), -0.5, Call("c")))
-    assert split("ddp, every(8, ring),") == ["ddp", "every(8, ring)"]
+    assert parse_call(" ring ") == ParsedCall("ring")
+    assert parse_call("a(b(1), -0.5, c)") == ParsedCall("a", (ParsedCall("b", (1,)), -0.5, ParsedCall("c")))
+    assert split_outside_parentheses("ddp, every(8, ring),") == ["ddp", "every(8, ring)"]
     for text in ("", "1", "a(", "a(b=1)", "a.b", "a(1 if b else c)", "a\0"):
         with pytest.raises(ValueError):
-            parse(text)
+            parse_call(text)
 
 
 def test_names_are_checked_without_torch_and_numpy() -> None:

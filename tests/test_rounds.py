@@ -81,15 +81,15 @@ def test_matchings_hold_every_pair_once_and_nobody_twice(round: Round) -> None:
         met = [worker for pair in matching for worker in pair]
         assert len(met) == len(set(met))
     assert len(round.matchings) < 2 * max(1, *(len(round.senders(worker)) for worker in workers))
-    assert round.mutual
+    assert round.is_symmetric
 
 
 def test_a_swap_gives_each_the_numbers_of_its_partner() -> None:
-    swap = build("ring", 5)(0).swaps[0]
+    swap = build("ring", 5)(0).pairwise_rounds[0]
     assert swap.rows == (((1, 1.0),), ((0, 1.0),), ((3, 1.0),), ((2, 1.0),), ((4, 1.0),))
 
 
 def test_rounds_are_mutual_where_weights_are_symmetric() -> None:
-    assert build("ring", 5)(0).mutual
-    assert not build("one_peer_exponential", 5)(0).mutual
-    assert not Round((((0, 0.5), (1, 0.5)), ((0, 0.25), (1, 0.75)))).mutual
+    assert build("ring", 5)(0).is_symmetric
+    assert not build("one_peer_exponential", 5)(0).is_symmetric
+    assert not Round((((0, 0.5), (1, 0.5)), ((0, 0.25), (1, 0.75)))).is_symmetric

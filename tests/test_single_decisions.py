@@ -10,7 +10,7 @@ import pytest
 
 from hf_decentral import DecentralizedTrainingArguments
 from hf_decentral.codecs.formats import FORMATS
-from hf_decentral.config.settings import NAMES, Given
+from hf_decentral.config.settings import NAMES, SettingsKwargs
 from tests.test_house import INSIDE, PACKAGE, ROOT, TEXTS, TREES, name, places
 
 LOADED_LINES = 16_000
@@ -21,7 +21,7 @@ def files_with(text):
 
 
 def test_every_front_end_takes_every_setting():
-    assert {"topology", *Given.__annotations__} == set(NAMES)
+    assert {"topology", *SettingsKwargs.__annotations__} == set(NAMES)
     flags = {field.name: field for field in fields(DecentralizedTrainingArguments)}
     assert all(flags[setting].default is None and flags[setting].metadata["help"] for setting in NAMES)
     table = (ROOT / "docs" / "settings.md").read_text().partition("## ")[0]

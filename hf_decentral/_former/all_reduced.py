@@ -8,12 +8,12 @@ from typing import Any
 
 import torch.distributed as dist
 
-from hf_decentral.config.strategy import split_switch
+from hf_decentral.config.strategy import split_all_reduce_switch
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig
-from hf_decentral.engine.switch_handler import SwitchHandler, average_at_step, build_gossip_phase
-from hf_decentral.plugin.wrapping import ddp_kwargs
+from hf_decentral.engine.switch_handler import SwitchHandler, build_gossip_phase, schedule_global_average
+from hf_decentral.plugin.wrapping import build_ddp_kwargs
 from hf_decentral.topology import build
 from hf_decentral.topology.base import Hosts, Topology
 
@@ -41,7 +41,7 @@ class AllReduced:
         sync = self._update_handler_config(
             hosts=hosts, bucket_mb=how["bucket_mb"], comm_timeout=how["comm_timeout"]
         )
-        return ddp_kwargs(sync, own, model)
+        return build_ddp_kwargs(sync, own, model)
 
     def reduce_shards(self, model: Any, hosts: Hosts, timeout: float, axis: Any) -> None:
         """Make an FSDP model average its gradient shards across replicas with quantized All-Reduce."""
@@ -56,7 +56,7 @@ class AllReduced:
         """Return the gossip topology of ``schedule``; if the schedule switches to All-Reduce, gossip ends at
         that step.
         """
-        first, begins = split_switch(schedule)
+        first, begins = split_all_reduce_switch(schedule)
         return (
             build(first, workers, hosts)
             if begins is None
@@ -66,7 +66,7 @@ class AllReduced:
     def follow(self, optimizer: Any, model: Any) -> None:
         """Make an optimizer switch from gossip to All-Reduce at step ``begins``, if that is set."""
         if self.begins is not None:
-            average_at_step(self.begins, optimizer, model)
+            schedule_global_average(self.begins, optimizer, model)
             self.watch(optimizer)
 
     def watch(self, optimizer: Any) -> None:

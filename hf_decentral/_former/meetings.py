@@ -24,7 +24,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.engine.handshake import check_same
+from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.errors import ParameterError, SettingsError, out_of_range
 from hf_decentral.simulator.members import Neighbours, find_partners
 from hf_decentral.timing.cluster import RandomStream, draw_uniform
@@ -193,7 +193,7 @@ class Meetings:
         _wait_for_work(reply, self._deadline)
         self._x.copy_(self._inbox)
         self.averages += 1
-        self._notes._post(_PROGRESS, str(self.averages))
+        self._notes._write_status(_PROGRESS, str(self.averages))
 
     def _serve_requests(self, requester: int) -> None:
         """Answer the averaging requests of worker ``requester`` until it closes; runs in a background
@@ -252,7 +252,7 @@ class Meetings:
             progress = [
                 self.averages,
                 len(missing),
-                *(int(self._notes._read(_PROGRESS, w) or 0) for w in missing),
+                *(int(self._notes._read_status(_PROGRESS, w) or 0) for w in missing),
             ]
             if progress != seen:
                 seen, since = progress, time.perf_counter()
@@ -269,7 +269,7 @@ class Meetings:
         Collective.
         """
         mine = f"{self._x.numel()} numbers of {str(self._x.dtype).removeprefix('torch.')}"
-        check_same("the parameters", messages.gather(mine, self._group))
+        check_same_on_all_workers("the parameters", messages.gather(mine, self._group))
 
     @torch.no_grad()
     def _copy_to_model(self) -> None:

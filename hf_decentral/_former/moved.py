@@ -93,7 +93,7 @@ NAMES: dict[str, str] = {
     "planner.advise.ALIKE": "timing.planning.TIE_RATIO",
     "plugin.all_reduced.codes_pay": "engine.gradient_handler.should_quantize",
     "plugin.settings.resolve": "config.sources.resolve_settings",
-    "plugin.settings.then_allreduce": "config.strategy.split_switch",
+    "plugin.settings.then_allreduce": "config.strategy.split_all_reduce_switch",
     "timing.Members": "simulator.members.Members",
     "timing.Pairs": "simulator.pairs.Pairs",
     "timing.Replicas": "simulator.pairs.Replicas",

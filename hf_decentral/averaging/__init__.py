@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from hf_decentral import codecs
 from hf_decentral._later import make_lazy_getattr
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import Call, Table, parse
+from hf_decentral.names import NameTable, ParsedCall, parse_call
 from hf_decentral.names import Row as Entry
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ def _make_alias_builder(text: str) -> Callable[..., Averaging]:
     return lambda *numbers: build(text.format(*numbers))
 
 
-TABLE = Table(
+TABLE = NameTable(
     "averaging",
     {
         "al_dsgd": Entry(
@@ -227,7 +227,7 @@ def build(name: str) -> Averaging:
     base_name = name.partition("(")[0].strip()
     row = TABLE[base_name]
     try:
-        call = parse(name)
+        call = parse_call(name)
     except ValueError:
         raise _wrong_arguments_error(name, base_name, row.defaults) from None
     call, options = _extract_codec_argument(name, call)
@@ -235,12 +235,12 @@ def build(name: str) -> Averaging:
     return method
 
 
-def _extract_codec_argument(text: str, call: Call) -> tuple[Call, dict[str, Any]]:
+def _extract_codec_argument(text: str, call: ParsedCall) -> tuple[ParsedCall, dict[str, Any]]:
     """Separate the optional codec from the numeric arguments of a parsed expression such as
     ``diloco(int4, 0.7)``. Return the expression without it, and ``{"codec": ...}`` or ``{}``.
     """
     given, allowed = call.arguments or (), OPTIONAL_CODECS.get(call.name)
-    named = [value for value in given if isinstance(value, Call)]
+    named = [value for value in given if isinstance(value, ParsedCall)]
     if not allowed or not named:
         return call, {}
     if len(named) > 1 or named[0].name not in allowed or named[0].arguments:
@@ -249,19 +249,19 @@ def _extract_codec_argument(text: str, call: Call) -> tuple[Call, dict[str, Any]
             f"expected numbers, and at most one of the codecs {', '.join(allowed)}",
             f"write '{call.name}(int4)', or use 'sparseloco' to send only the largest differences",
         )
-    numbers = tuple(value for value in given if not isinstance(value, Call))
-    return Call(call.name, numbers), {"codec": codecs.TABLE[named[0].name].make()}
+    numbers = tuple(value for value in given if not isinstance(value, ParsedCall))
+    return ParsedCall(call.name, numbers), {"codec": codecs.TABLE[named[0].name].make()}
 
 
-def _resolve_arguments(text: str, call: Call, defaults: tuple[Any, ...]) -> list[Any]:
+def _resolve_arguments(text: str, call: ParsedCall, defaults: tuple[Any, ...]) -> list[Any]:
     """Validate the arguments of a method or codec, fill in defaults, and build any codec among them."""
     given = call.arguments or ()
     values: list[Any] = []
     gamma = 1.0
     for k, default in enumerate(defaults):
         if isinstance(default, str):
-            codec = given[k] if k < len(given) else Call(default)
-            if not isinstance(codec, Call):
+            codec = given[k] if k < len(given) else ParsedCall(default)
+            if not isinstance(codec, ParsedCall):
                 raise _wrong_arguments_error(text, call.name, defaults)
             row = _get_codec_entry(text, codec.name)
             numbers = _resolve_arguments(text, codec, row.defaults)
@@ -272,7 +272,7 @@ def _resolve_arguments(text: str, call: Call, defaults: tuple[Any, ...]) -> list
         else:
             values.append(gamma if default is None else default)
     for value in (*values, *given[len(defaults) :]):
-        if isinstance(value, Call) and value.name in {*codecs.TABLE, *TABLE}:
+        if isinstance(value, ParsedCall) and value.name in {*codecs.TABLE, *TABLE}:
             raise SettingsError(
                 f"averaging={text!r} was given, with a codec for {call.name!r}",
                 "expected numbers: without error feedback, a codec's error would change the mean of the "

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hf_decentral.averaging.rules import Rule
+from hf_decentral.averaging.rules import AveragingRule
 from hf_decentral.codecs.base import Span
 from hf_decentral.errors import ParameterError, SettingsError
 from hf_decentral.rounds import Order, Round
@@ -142,7 +142,7 @@ class Averaging:
     restart: Callable[[Tensor, State], None] | None = None
 
     @property
-    def combines(self) -> bool:
+    def works_with_parameter_rules(self) -> bool:
         """Whether this method can be used beside others through per-parameter rules. That holds if it only
         changes how parameters are sent, and not gradients or steps.
         """
@@ -150,7 +150,7 @@ class Averaging:
         return not (any(hooks) or self.informed or self.single or self.scales)
 
     @property
-    def real(self) -> bool:
+    def needs_real_parameters(self) -> bool:
         """Whether the method rejects complex parameters, as do all that keep state or change gradients."""
         return self.prepare is not None or self.gradient is not None
 
@@ -180,7 +180,7 @@ class Plan:
     # Local steps from starting an exchange to applying it; None: 1 in adapt-while-combine, else 0.
     delay: int | None = None
     # The rules for parameters with a plan of their own, and those plans by rule number, from 1.
-    rules: tuple[Rule, ...] = ()
+    rules: tuple[AveragingRule, ...] = ()
     others: Mapping[int, Plan] = field(default_factory=dict, repr=False, compare=False)
     # The local optimizer; set only while the method checks it.
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
@@ -221,7 +221,7 @@ class Plan:
             )
         self.method.check(replace(self, optimizer=optimizer))
         params = (p for group in optimizer.param_groups for p in group["params"])
-        if self.method.real and any(p.is_complex() for p in params):
+        if self.method.needs_real_parameters and any(p.is_complex() for p in params):
             raise complex_parameters_error()
         for plan in self.others.values():
             plan.check_optimizer(optimizer)
@@ -261,13 +261,13 @@ def mean_of_all(plan: Plan) -> None:
 def _averages_all_workers(topology: Topology) -> bool:
     if topology.phases:
         return all(map(_averages_all_workers, topology.phases))
-    groups = {round.groups for round in topology.active()}
+    groups = {round.groups for round in topology.list_active_rounds()}
     return len(groups) <= 1 and all(group is not None and len(group) == 1 for group in groups)
 
 
 def check_symmetric_rounds(plan: Plan) -> None:
     """Check that every round's weights are symmetric."""
-    if not all(round.mutual for round in plan.topology.active()):
+    if not all(round.is_symmetric for round in plan.topology.list_active_rounds()):
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, whose weights "
             "are not symmetric",
@@ -278,7 +278,7 @@ def check_symmetric_rounds(plan: Plan) -> None:
 
 def check_static_weights(plan: Plan) -> None:
     """Check that the mixing weights are the same in every step."""
-    rounds = plan.topology.repeated()
+    rounds = plan.topology.list_repeating_rounds()
     if plan.topology.workers > 1 and (rounds is None or len(rounds) != 1 or plan.topology.least):
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, whose rounds "

@@ -77,7 +77,7 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
     known, updated = state[name], state.scratch[name]  # [W, matchings, right]
     values = x if x.dtype == known.dtype else get_scratch(state, "wide", x).copy_(x)
     moved = get_scratch(state, "moved", x).zero_()
-    for k, swap in enumerate(round.swaps):
+    for k, swap in enumerate(round.pairwise_rounds):
         weights = [_get_signed_partner_weight(round, swap, worker) for worker in state.local.workers]
         with record_function("hf_decentral: encode"):
             for own, message, directions in zip(values, first, known[:, k], strict=True):

@@ -26,7 +26,7 @@ _IGNORED = "_hf_decentral_ignored"
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # torch's wrappers, in parameter names
 
 
-class Rule(NamedTuple):
+class AveragingRule(NamedTuple):
     """A per-parameter override: which averaging method the parameters whose names match a glob pattern use,
     and how often.
     """
@@ -43,7 +43,7 @@ class Rule(NamedTuple):
         return self.names, self.steps > 0
 
 
-def parse_rules(averaging: str) -> tuple[str, tuple[Rule, ...]]:
+def parse_rules(averaging: str) -> tuple[str, tuple[AveragingRule, ...]]:
     """Split an ``averaging`` string into the default method and the per-parameter rules.
 
     Raises:
@@ -60,7 +60,7 @@ def parse_rules(averaging: str) -> tuple[str, tuple[Rule, ...]]:
     return method, tuple(_parse_rule(rule, method) for rule in rest if rule)
 
 
-def _parse_rule(text: str, method: str) -> Rule:
+def _parse_rule(text: str, method: str) -> AveragingRule:
     names, _, how = (part.strip() for part in text.partition(":"))
     how = how.lower()
     periodic = re.fullmatch(r"every\(\s*(\d+)\s*(?:,\s*(.+))?\)", how)
@@ -71,14 +71,14 @@ def _parse_rule(text: str, method: str) -> Rule:
             "write it like 'plain; *.experts.*: own; *.wte.*: every(8, int8)'",
         )
     if periodic:
-        return Rule(names, periodic[2] or method, int(periodic[1]))
-    return Rule(names, method, 0) if how == "own" else Rule(names, how, 1)
+        return AveragingRule(names, periodic[2] or method, int(periodic[1]))
+    return AveragingRule(names, method, 0) if how == "own" else AveragingRule(names, how, 1)
 
 
 def apply_rules(
     model: nn.Module | None,
     trained: Sequence[Tensor],
-    rules: Sequence[Rule],
+    rules: Sequence[AveragingRule],
     others: AbstractSet[int] = frozenset(),
 ) -> None:
     """Tag each parameter and buffer of a model with the number of the last averaging rule that matches its
@@ -91,7 +91,7 @@ def apply_rules(
         others: the ``id`` of each parameter of other active optimizers; those keep their rules.
     """
     if model is not None:
-        mark_ignored(model)
+        mark_ddp_ignored_tensors(model)
     named = _list_named_tensors(model)
     free = [tensor for _, tensor in named if id(tensor) not in others]
     alone = len(free) == len(named)  # else untrained tensors may carry another optimizer's rules
@@ -108,7 +108,7 @@ def apply_rules(
             setattr(tensor, _RULE, number if rule.steps else -number)
 
 
-def mark_ignored(model: nn.Module) -> None:
+def mark_ddp_ignored_tensors(model: nn.Module) -> None:
     """Mark the tensors that a model lists in ``_ddp_params_and_buffers_to_ignore`` as worker-local."""
     from torch import nn  # imported late: parsing rules must not load torch
 
@@ -122,16 +122,16 @@ def mark_ignored(model: nn.Module) -> None:
                 setattr(tensor, _IGNORED, True)
     elif isinstance(model, nn.ModuleList):  # several models; like DDP, ignore the lists of their submodules
         for each in model:
-            mark_ignored(each)
+            mark_ddp_ignored_tensors(each)
 
 
-def find_unused_rules(model: nn.Module | None, rules: Sequence[Rule]) -> list[Rule]:
+def find_unused_rules(model: nn.Module | None, rules: Sequence[AveragingRule]) -> list[AveragingRule]:
     """Return the rules that match no parameter or buffer of the model."""
     names = [name for name, _ in _list_named_tensors(model)]
     return [rule for rule in rules if not any(fnmatchcase(name, rule.names) for name in names)]
 
 
-def select_rules(averaging: str, model: nn.Module, other_models: Iterable[nn.Module]) -> str:
+def select_rules_for_model(averaging: str, model: nn.Module, other_models: Iterable[nn.Module]) -> str:
     """Return the ``averaging`` string without the per-parameter rules that match nothing in ``model`` but do
     match another model that is trained beside it, as in a GAN.
     """
@@ -168,7 +168,7 @@ def _get_storage_key(tensor: Tensor) -> object:
     return (pointer, tensor.shape) if pointer else id(tensor)
 
 
-def get_rule(tensor: Tensor) -> int:
+def get_rule_number(tensor: Tensor) -> int:
     """Return the 1-based number of the per-parameter averaging rule that a tensor is tagged with; 0 means the
     default averaging.
     """

@@ -77,7 +77,7 @@ def _check_settings_and_memory(settings: BenchmarkSettings | CalibrationSettings
         for path in filter(None, (settings.json, settings.png, profile)):
             files.check_writable(Path(path))
         if settings.png is not None:
-            pictures.figure(1, 1)  # fail before the long run if matplotlib is missing
+            pictures.create_figure(1, 1)  # fail before the long run if matplotlib is missing
     settings.get_link_rates(hosts)
     if settings.slow and max(settings.slow) >= workers:
         expected = f"workers from 0 to {workers - 1}"

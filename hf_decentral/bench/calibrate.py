@@ -38,15 +38,15 @@ from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import LaunchError
-from hf_decentral.timing.calibration import Measurements, measure_cluster
+from hf_decentral.timing.calibration import RawMeasurements, measure_cluster
 from hf_decentral.timing.candidates import Candidate
-from hf_decentral.timing.codec_costs import get_trained_shapes
+from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
 from hf_decentral.timing.iteration import DDP_BUCKET, MIB, simulate_step_time
-from hf_decentral.timing.measured import Measured, to_file_content
-from hf_decentral.timing.predict import build_method
+from hf_decentral.timing.measured import Measured, serialize_cluster
+from hf_decentral.timing.predict import build_sync_method
 from hf_decentral.timing.probe import Progress, translate_connection_errors
 from hf_decentral.timing.timers import StepSummary, StepTimer
-from hf_decentral.transport.processes import locate_process, number_hosts
+from hf_decentral.transport.processes import assign_host_numbers, get_hostname_and_node_rank
 from hf_decentral.transport.stopwatch import read_clock
 
 STEPS_SHARE, LINKS_SHARE, CODECS_SHARE, OVERHEADS_SHARE = 0.25, 0.25, 0.1, 0.4
@@ -99,13 +99,13 @@ def run_calibration(
             measurements = _measure_cluster(own, settings, world, progress)
             loads = world.gather(loaded)
         measurements.about["load"] = loads
-        measured = measurements.to_measured(measurements.steps, _describe_model(settings))
+        measured = measurements.build_cluster_description(measurements.steps, _describe_model(settings))
         disturbed = find_noisy_measurements(measurements.steps, measurements.probed, measured, loads)
         if world.workers > 1 and (settings.force or not disturbed):
             incomplete = _add_failure_note(measured, _overhead_measurement_error("a worker was killed"))
-            save_partial({"measured": to_file_content(incomplete), "disturbed": disturbed})
+            save_partial({"measured": serialize_cluster(incomplete), "disturbed": disturbed})
             measured = _add_communication_overheads(measured, measurements, settings, world, progress)
-        return {"measured": to_file_content(measured), "disturbed": disturbed}
+        return {"measured": serialize_cluster(measured), "disturbed": disturbed}
     finally:
         if dist.is_initialized():
             dist.destroy_process_group()
@@ -152,14 +152,14 @@ def _free_memory(device: torch.device) -> None:
 
 def _measure_cluster(
     local_steps: StepSummary, settings: CalibrationSettings, world: WorkerContext, progress: Progress
-) -> Measurements:
+) -> RawMeasurements:
     """Measure the links and codecs, and gather the results of all workers. Collective."""
-    device, places = world.device, world.gather(locate_process())
+    device, places = world.device, world.gather(get_hostname_and_node_rank())
     # A launch file may name the hosts, but it does not apply to workers that this command started itself.
     counts = None if RESULT_FILE_VARIABLE in os.environ else resolve_settings({}).hosts
-    hosts = assign_training_hosts(counts, world.workers) or number_hosts(places)
+    hosts = assign_training_hosts(counts, world.workers) or assign_host_numbers(places)
     with torch.device("meta"):
-        shapes = get_trained_shapes(build_model(settings).parameters())
+        shapes = get_trainable_parameter_shapes(build_model(settings).parameters())
     measurements = measure_cluster(
         world.gather(local_steps),
         shapes,
@@ -189,7 +189,7 @@ def _describe_model(settings: CalibrationSettings) -> str:
 
 def _add_communication_overheads(
     measured: Measured,
-    measurements: Measurements,
+    measurements: RawMeasurements,
     settings: CalibrationSettings,
     world: WorkerContext,
     progress: Progress,
@@ -217,7 +217,7 @@ def _add_communication_overheads(
                 alone = _SOLO_STEPS * measured.cluster.distribution.mean
                 share = seconds / (least + alone)
                 settings = shrink_workload(settings, measured, world.worker, share)
-                workload = measurements.to_measured(
+                workload = measurements.build_cluster_description(
                     world.gather(time_steps(settings, world, share * alone, progress))
                 )
             make = partial(TrainingRun, settings=settings, world=world)
@@ -307,7 +307,7 @@ def measure_communication_overheads(
 
 def _get_ddp_variant_name(measured: Measured) -> str:
     """Return the name of the DDP variant with the bucket size that the planner assumes."""
-    size = build_method(measured, Candidate(ALLREDUCE, PLAIN)).bucket_bytes
+    size = build_sync_method(measured, Candidate(ALLREDUCE, PLAIN)).bucket_bytes
     return "ddp" if size == DDP_BUCKET else f"ddp:{size / MIB:g}mb"
 
 
@@ -320,5 +320,7 @@ def predict_step_time_without_overhead(measured: Measured, topology_name: str) -
         if topology_name == ALLREDUCE
         else topology.build(topology_name, measured.workers, measured.hosts)
     )
-    took, sent = simulate_step_time(measured, build_method(measured, Candidate(topology_name, PLAIN, rounds)))
+    took, sent = simulate_step_time(
+        measured, build_sync_method(measured, Candidate(topology_name, PLAIN, rounds))
+    )
     return took, 1.0 if rounds is None else sent / measured.work.parameter_bytes

@@ -34,7 +34,7 @@ def _run_script_until_measured(argv: Sequence[str], out: Path) -> None:
     attach = DecentralizedPlugin.attach
 
     def attach_measuring(plugin: DecentralizedPlugin, accelerator: Accelerator) -> DecentralizedPlugin:
-        plugin._measure_only(str(out))
+        plugin._configure_calibration_run(str(out))
         plugins.append(attach(plugin, accelerator))
         accelerator.save_state = _skip_saving
         return plugin

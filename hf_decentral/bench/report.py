@@ -186,7 +186,7 @@ def plot_result(path: Path, result: Mapping[str, Any]) -> None:
         SettingsError: matplotlib is not installed, or the file cannot be written.
     """
     cases = result["cases"]
-    figure = pictures.figure(8, 1.5 + 0.4 * len(cases))
+    figure = pictures.create_figure(8, 1.5 + 0.4 * len(cases))
     axes = figure.subplots()
     places = range(len(cases))
     times = [case["step_seconds"] for case in cases]

@@ -9,10 +9,10 @@ from hf_decentral.bench.namespaces import MAX_HOSTS
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
-from hf_decentral.names import Table, split
+from hf_decentral.names import NameTable, split_outside_parentheses
 from hf_decentral.timing.units import bits_per_second
 
-MODELS: Table[tuple[int, ...]] = Table(
+MODELS: NameTable[tuple[int, ...]] = NameTable(
     "model",
     {
         "gpt2-nano": (1, 32, 1, 2048, 1),
@@ -127,7 +127,7 @@ class WorkloadSettings:
     def slow(self) -> dict[int, float]:
         """The factor on the compute time of each worker that ``--slow-worker`` names."""
         factors = {}
-        for given in split(self.slow_worker or ""):
+        for given in split_outside_parentheses(self.slow_worker or ""):
             worker, _, factor = given.partition("=")
             try:
                 factors[int(worker)] = float(factor or self.slowdown)
@@ -143,7 +143,7 @@ class WorkloadSettings:
     def get_link_rates(self, hosts: int) -> list[str]:
         """Return each host's link rate, from ``--link`` and ``--rate-of``."""
         rates = [self.link] * hosts
-        for given in split(self.rate_of or ""):
+        for given in split_outside_parentheses(self.rate_of or ""):
             host, _, rate = given.partition("=")
             shaped = bits_per_second(self.link) is not None
             if not shaped or not host.isdecimal() or int(host) >= hosts or rate in ("", "none"):
@@ -205,7 +205,7 @@ class BenchmarkSettings(WorkloadSettings):
         """The training methods to benchmark, without duplicates; the first is ``none``, which does not
         communicate.
         """
-        asked = ("none" if name == "local" else name for name in split(self.variants))
+        asked = ("none" if name == "local" else name for name in split_outside_parentheses(self.variants))
         return list(dict.fromkeys(["none", *asked]))
 
 

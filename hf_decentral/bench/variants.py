@@ -15,7 +15,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral import averaging, topology
-from hf_decentral.codecs.formats import QUANTIZED, check_for_gossip
+from hf_decentral.codecs.formats import QUANTIZED, check_gossip_supports
 from hf_decentral.errors import LaunchError, SettingsError, unknown_name
 
 if TYPE_CHECKING:
@@ -306,7 +306,7 @@ def _split_gossip_variant_name(name: str) -> tuple[str, str, list[str]]:
     switches = [word for word in words if word in (WHOLE, SHARDED, EARLY)]
     methods = [word for word in words if word not in switches]
     for method in methods:
-        check_for_gossip(method, f"in the variant {name!r}")
+        check_gossip_supports(method, f"in the variant {name!r}")
         averaging.build(method)
     if len(methods) > 1:
         raise _invalid_variant_argument_error(name, "one averaging method at most")

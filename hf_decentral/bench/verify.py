@@ -24,7 +24,7 @@ from hf_decentral.codecs.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.engine.parameters import to_local
-from hf_decentral.transport.background import on_stream
+from hf_decentral.transport.background import run_on_side_stream
 
 _WIDTH, _STEPS = 256, 8
 _DELAY_CYCLES = 2 * 10**8  # about 0.1 s, much longer than the model's backward pass
@@ -128,7 +128,7 @@ def _measure_fsdp_error(world: WorkerContext) -> float:
         reference(x).float().sin().sum().backward()
         loss = model(x).float().sin().sum()
         if x.is_cuda:  # as a slow network would
-            on_stream(partial(torch.cuda._sleep, _DELAY_CYCLES), lane=0)
+            run_on_side_stream(partial(torch.cuda._sleep, _DELAY_CYCLES), lane=0)
         loss.backward()
     means = (
         _all_reduce_mean_(_flatten([p.grad]).float()).chunk(shards)[world.worker % shards]

@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from hf_decentral.checkpoint.disks import Gather, find_writers
+from hf_decentral.checkpoint.disks import Gather, find_writer_ranks
 from hf_decentral.checkpoint.folder import (
     REPLICAS,
     CheckpointWriter,
@@ -97,7 +97,7 @@ class CheckpointDir:
             exists = target.exists() or (name, in_place) in own
             tokens = set().union(*gather([read_manifest(target).get("token")] if exists else []))
             # One rank per disk: a second one could delete what the first has just restored.
-            is_writer = rank in find_writers(self.folder, rank, gather)
+            is_writer = rank in find_writer_ranks(self.folder, rank, gather)
             saving = CheckpointWriter(target, rank, gather, in_place)
             for action in (
                 (saving.discard_new_checkpoint, saving.recover) if len(tokens) > 1 else (saving.recover,)
@@ -116,11 +116,11 @@ class CheckpointDir:
         common = set.intersection(*map(set, gather(list(own))))
         return next((path for key, path in reversed(own.items()) if key in common), None)
 
-    def get_slot(self, slot: int | None) -> CheckpointDir:
+    def get_host_directory(self, slot: int | None) -> CheckpointDir:
         """Return the checkpoint directory of host number ``slot`` in a fault-tolerant (lighthouse) run."""
         return CheckpointDir(self.root / f"{_SLOT_PREFIX}{slot}", self._prefix)
 
-    def list_slots(self) -> list[CheckpointDir]:
+    def list_host_directories(self) -> list[CheckpointDir]:
         """Return the per-host checkpoint directories that a fault-tolerant (lighthouse) run has created."""
         return [CheckpointDir(path, self._prefix) for path in sorted(self.root.glob(f"{_SLOT_PREFIX}*"))]
 
@@ -145,7 +145,7 @@ class CheckpointDir:
         for path in [path for path in paths if path not in protected][: max(0, len(paths) - limit)]:
             shutil.rmtree(path, ignore_errors=True)
 
-    def make_room(self, limit: int) -> None:
+    def delete_oldest_to_make_room(self, limit: int) -> None:
         """Delete the oldest checkpoints so that one more fits into ``limit``, as stock Accelerate does."""
         paths = list(self.list_all().values())
         for path in paths[: max(0, len(paths) + 1 - limit)]:

@@ -19,7 +19,7 @@ Gather = Callable[[Any], list[Any]]  # takes this rank's value, and returns thos
 logger = logging.getLogger(__name__)
 
 
-def find_writers(folder: Path, rank: int, gather: Gather, name: str = "") -> list[int]:
+def find_writer_ranks(folder: Path, rank: int, gather: Gather, name: str = "") -> list[int]:
     """Create ``folder``, and return the ranks that write to it: the lowest on each disk. Collective.
 
     Paths and host names do not show who shares a disk, so each process leaves a marker file in the folder and
@@ -41,7 +41,7 @@ def find_writers(folder: Path, rank: int, gather: Gather, name: str = "") -> lis
 
 
 @cache
-def announce_disks(folder: str, disks: int, on_each_host: bool = False) -> None:
+def warn_if_disks_not_shared(folder: str, disks: int, on_each_host: bool = False) -> None:
     """Log once where checkpoints and the final model are saved, if there are several disks."""
     if disks > 1:
         where = "on every host" if on_each_host else f"by worker 0, on {socket.gethostname()}"

@@ -28,7 +28,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from hf_decentral.checkpoint.disks import Gather, find_writers
+from hf_decentral.checkpoint.disks import Gather, find_writer_ranks
 from hf_decentral.errors import CheckpointError, DecentralizedError, format_by_worker
 
 MANIFEST = "decentral.json"
@@ -116,7 +116,7 @@ class CheckpointWriter:
     def open(self) -> None:
         """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
-        writers = find_writers(self.target.parent, self._worker, self._gather, self.target.name)
+        writers = find_writer_ranks(self.target.parent, self._worker, self._gather, self.target.name)
         self.is_writer, self.disks = self._worker in writers, len(writers)
         self.run_on_all_ranks(lambda: self._create_folder() if self.is_writer else None)
 
@@ -222,7 +222,7 @@ class CheckpointWriter:
         paths: list[Path] = []
         with suppress(FileNotFoundError):  # another host may be doing the same
             paths = sorted(path for path in self._previous.rglob("*") if path.is_file())
-        if lacks_mean(self.target):  # older weights would pass for those of this step
+        if lacks_averaged_weights(self.target):  # older weights would pass for those of this step
             ours |= {path.name for path in paths if _WEIGHTS.fullmatch(path.name)}
         for path in paths:
             name = path.relative_to(self._previous)
@@ -255,7 +255,7 @@ def read_manifest(folder: Path) -> dict[str, Any]:
     return content if isinstance(content, dict) else {}
 
 
-def lacks_mean(folder: Path) -> bool:
+def lacks_averaged_weights(folder: Path) -> bool:
     """Return whether a checkpoint holds each worker's own weights, but not their average.
 
     A gossip run saves such a checkpoint when a stop signal leaves no time to average.

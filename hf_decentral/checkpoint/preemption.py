@@ -128,8 +128,8 @@ class StopSignalCoordinator:
         rank, number = self._cause or (self._rank, signal.SIGTERM)
         self._ending.set()
         try:
-            last_round.reconcile_rounds(_gather_from_ranks)
-            with stopping.final_save():
+            last_round.agree_on_pending_exchanges(_gather_from_ranks)
+            with stopping.mark_final_checkpoint_save():
                 folder = save()
             if self._rank == 0:
                 name, where = signal.Signals(number).name, folder or "the checkpoint"
@@ -161,7 +161,7 @@ class StopSignalCoordinator:
         self._agree_on_last_step(store)
         if self._stop_step != _NEVER and not self._ending.wait(_get_timeout_after_signal()):
             while not self._ending.wait(_POLL_SECONDS):
-                last_round.interrupt_waits(_WAIT_SECONDS)
+                last_round.abort_slow_exchanges(_WAIT_SECONDS)
 
     def _agree_on_last_step(self, store: Any) -> None:
         """Wait for a stop signal on any rank, then agree through ``store`` on the step to stop at."""

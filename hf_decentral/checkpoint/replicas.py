@@ -52,7 +52,7 @@ def averaging_needs_network(handler: SyncHandler) -> bool:
 
 def must_save_without_averaging(handler: SyncHandler) -> bool:
     """Return whether this is the final save after a signal, which has no time to average the weights."""
-    return stopping.is_saving() and averaging_needs_network(handler)
+    return stopping.is_saving_after_signal() and averaging_needs_network(handler)
 
 
 def describe_shard_layout(model: nn.Module) -> State:

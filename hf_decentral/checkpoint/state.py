@@ -28,7 +28,7 @@ from safetensors.torch import load_file, save_file
 
 from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.disks import Gather, announce_disks
+from hf_decentral.checkpoint.disks import Gather, warn_if_disks_not_shared
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
     REPLICAS,
@@ -36,7 +36,7 @@ from hf_decentral.checkpoint.folder import (
     CheckpointWriter,
     describe_load_failure,
     is_complete,
-    lacks_mean,
+    lacks_averaged_weights,
     make_mismatch_error,
     read_manifest,
     run_on_all_ranks,
@@ -78,7 +78,7 @@ class CheckpointablePlugin(Protocol):
     def accepts_topology(self, topology: str) -> bool:
         """Return whether this run can resume from a checkpoint that was saved with ``topology``."""
 
-    def restore_choice(self, optimizers: Sequence[State], exact: bool) -> None:
+    def restore_auto_topology(self, optimizers: Sequence[State], exact: bool) -> None:
         """Restore the topology and averaging that ``"auto"`` chose, from the saved optimizer states."""
 
 
@@ -200,7 +200,7 @@ def restore_worker_states(
     manifest = read_manifest(folder)
     check_same_checkpoint(plugin, folder, manifest.get("token"))
     exact = can_resume_exactly(plugin, manifest)
-    plugin.restore_choice(state["optimizers"], exact)
+    plugin.restore_auto_topology(state["optimizers"], exact)
 
     def load_on_rank() -> None:
         load(state, exact)
@@ -277,7 +277,7 @@ def save_state(
     saving = CheckpointWriter(target, accelerator.process_index, plugin.handler.gather)
     saving.open()
     if accelerator.is_main_process:
-        announce_disks(str(target.parent), saving.disks)
+        warn_if_disks_not_shared(str(target.parent), saving.disks)
     metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
     metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
     saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)
@@ -302,7 +302,7 @@ def _write_checkpoint_files(
         return replicas.gather_checksums(saving, plugin.handler, accelerator.process_index)
     with ExitStack() as stack:
         for model in accelerator._models:
-            if plugin.handler.exchanges(model):
+            if plugin.handler.exchanges_parameters(model):
                 stack.enter_context(plugin.handler.averaged(model))
         saving.run_on_all_ranks(lambda: _write_averaged_weights(plugin, saving, safe))
     saving.run_on_all_ranks(lambda: _write_worker_state(plugin, saving, {}))
@@ -397,7 +397,7 @@ def load_state(
     if all(plugin.handler.gather(_is_accelerate_checkpoint(folder))):
         return _load_accelerate_checkpoint(plugin, folder, load_model_kwargs)
     mean = None
-    needs_mean = lacks_mean(folder) and not has_same_world_size(plugin, read_manifest(folder))
+    needs_mean = lacks_averaged_weights(folder) and not has_same_world_size(plugin, read_manifest(folder))
     if all(plugin.handler.gather(needs_mean)):
         check_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
         mean = replicas.read_averaged_weights(folder, plugin.handler, accelerator)
@@ -462,7 +462,7 @@ def _load_worker_state(plugin: CheckpointablePlugin, folder: Path, state: State,
     """Run the load hooks, then load ``state`` into the Accelerator's objects."""
     accelerator = plugin.accelerator
     for hook in accelerator._load_model_state_pre_hook.values():
-        hook(list(accelerator._models), str(folder / _HOOKS if lacks_mean(folder) else folder))
+        hook(list(accelerator._models), str(folder / _HOOKS if lacks_averaged_weights(folder) else folder))
     if "weights" in state:
         snapshot.restart_from_weights(accelerator, plugin.handler.handles, state["weights"], state)
     else:

@@ -8,7 +8,7 @@ from pathlib import Path
 from hf_decentral.config.options import option
 from hf_decentral.experiments.catalog import TASKS
 from hf_decentral.experiments.reproduce_settings import VARIANTS_HELP, ReproduceSettings
-from hf_decentral.experiments.runner import Runner
+from hf_decentral.experiments.runner import ExperimentRunner
 from hf_decentral.files import make_console
 
 _TINY_SIZE = TASKS["gpt2"].sizes["tiny"]
@@ -37,6 +37,6 @@ class Demo:
         """Train the small GPT-2 from scratch with each communication method, and compare their losses."""
         default = {"seconds": DEFAULT_SECONDS} if self.steps is None and self.seconds is None else {}
         experiment = ReproduceSettings("gpt2", **vars(self) | default).build_experiment()
-        Runner(
+        ExperimentRunner(
             experiment, make_console(), self.output_dir / "demo.png", self.json, reuse=False, with_paper=False
         ).run()

@@ -6,7 +6,7 @@ from dataclasses import MISSING, dataclass
 from pathlib import Path
 
 from hf_decentral.config.options import option
-from hf_decentral.experiments.report import load
+from hf_decentral.experiments.report import load_comparison
 from hf_decentral.files import make_console, write_json
 
 
@@ -22,7 +22,7 @@ class Report:
 
     def run(self) -> None:
         """Read the finished runs' results, and print them side by side."""
-        comparison = load(self.folders)
+        comparison = load_comparison(self.folders)
         comparison.show(make_console())
         write_json(self.json, comparison.as_dict())
         if self.png is not None:

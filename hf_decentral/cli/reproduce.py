@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hf_decentral.experiments.reproduce_settings import ReproduceSettings
-from hf_decentral.experiments.runner import Runner
+from hf_decentral.experiments.runner import ExperimentRunner
 from hf_decentral.files import make_console
 
 
@@ -21,7 +21,7 @@ class Reproduce(ReproduceSettings):
         """Train the unfinished runs, and print the comparison."""
         experiment = self.build_experiment()
         png, json = experiment.output_dir / "report.png", self.json or experiment.output_dir / "report.json"
-        runner = Runner(experiment, make_console(), png, json, overwrite=self.overwrite)
+        runner = ExperimentRunner(experiment, make_console(), png, json, overwrite=self.overwrite)
         if self.dry_run:
             runner.dry_run()
         else:

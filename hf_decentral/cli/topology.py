@@ -22,18 +22,18 @@ from hf_decentral.files import write_json
 from hf_decentral.topology import TABLE, Round, Spectrum, Topology, build, names, spectrum
 from hf_decentral.topology.base import group_by_host
 from hf_decentral.topology.files import read_topology
-from hf_decentral.topology.plots import plot_rounds, plot_speeds
+from hf_decentral.topology.plots import plot_rounds, plot_rounds_to_consensus
 from hf_decentral.topology.report import (
     MAX_SPECTRUM_WORKERS,
     REDUCTION_FACTOR,
     format_round,
     ignores_hosts,
-    measure_speed,
+    measure_rounds_to_consensus,
     summarize_topology,
 )
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.spectrum import measure_contraction
-from hf_decentral.topology.traffic import count_mean_sent, count_sent
+from hf_decentral.topology.traffic import count_mean_copies_sent, count_model_copies_sent
 
 _MAX_LISTED = 8  # hosts, or rounds of a random topology, that are printed
 
@@ -145,7 +145,7 @@ class MixingSpeedCommand:
         check_topologies(requested)
         cells = [(name, count) for name in requested for count in counts]
         shown = track(cells, "rounds", console=errors, transient=True, disable=not errors.is_terminal)
-        rows = [measure_speed(name, count) for name, count in shown]
+        rows = [measure_rounds_to_consensus(name, count) for name, count in shown]
         console.print(_build_mixing_speed_table(rows, counts))
         if any(row["how"] == "eigenvalues" for row in rows):
             console.print("* computed from eigenvalues, not run")
@@ -153,7 +153,7 @@ class MixingSpeedCommand:
             if row["reason"]:
                 console.print(f"{row['topology']}, n = {row['workers']}: {row['reason']}", soft_wrap=True)
         if self.png is not None:
-            plot_speeds(rows, self.png)
+            plot_rounds_to_consensus(rows, self.png)
         write_json(self.json, {"factor": REDUCTION_FACTOR, "speeds": rows})
 
 
@@ -182,7 +182,7 @@ def _build_rounds_table(topology: Topology) -> Table:
     )
     shards = find_sharded_rounds(topology)
     rows = [
-        (format_round(round), mean(count_sent(round, shards=shards.get(round.key))))
+        (format_round(round), mean(count_model_copies_sent(round, shards=shards.get(round.key))))
         for round in _select_rounds_to_show(topology)
     ]
     for (words, multiple), equal in itertools.groupby(range(len(rows)), rows.__getitem__):
@@ -192,20 +192,20 @@ def _build_rounds_table(topology: Topology) -> Table:
 
 
 def _select_rounds_to_show(topology: Topology) -> tuple[Round, ...]:
-    return topology.rounds(_MAX_LISTED if topology.repeated() is None else None)
+    return topology.rounds(_MAX_LISTED if topology.list_repeating_rounds() is None else None)
 
 
 def _describe_mixing(topology: Topology, mixing: Spectrum | None) -> list[str]:
     """Return the lines printed below a topology's rounds: legend, period, traffic, mixing speed and stable
     learning rate.
     """
-    shown, repeats = _select_rounds_to_show(topology), topology.repeated() is not None
+    shown, repeats = _select_rounds_to_show(topology), topology.list_repeating_rounds() is not None
     period = (
         f"none; these are the first {len(shown)} steps"
         if repeats
         else "none, every step has new random rounds"
     )
-    multiple, words = count_mean_sent(topology, topology.rounds()), " ".join(map(format_round, shown))
+    multiple, words = count_mean_copies_sent(topology, topology.rounds()), " ".join(map(format_round, shown))
     lines = [
         *(meaning for sign, meaning in _LEGEND.items() if sign in words),
         f"period: {_format_steps(topology.period) if topology.period else period}",

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from hf_decentral.names import NameTable
 from hf_decentral.names import Row as AnyRow
-from hf_decentral.names import Table
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class Row(AnyRow):
     gamma: Callable[..., float] = lambda *arguments: 1.0
 
 
-TABLE = Table(
+TABLE = NameTable(
     "codec",
     {
         "bf16": Row(".codecs.half.bf16", "two bytes per element, the range of float32"),

@@ -77,7 +77,7 @@ def describe_format(name: str) -> str:
     return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
 
 
-def check_for_all_reduce(averaging: str) -> None:
+def check_all_reduce_supports(averaging: str) -> None:
     """Raise a :class:`SettingsError` unless ``averaging`` names a gradient format that All-Reduce
     supports.
     """
@@ -89,7 +89,7 @@ def check_for_all_reduce(averaging: str) -> None:
         )
 
 
-def check_for_gossip(averaging: str, where: str = "for gossip") -> None:
+def check_gossip_supports(averaging: str, where: str = "for gossip") -> None:
     """Raise a :class:`SettingsError` if ``averaging`` names a format that only All-Reduce supports, such as
     ``int1``.
     """
@@ -98,11 +98,11 @@ def check_for_gossip(averaging: str, where: str = "for gossip") -> None:
             f"averaging={averaging!r} was given {where}",
             "it quantizes the gradients of a whole model for All-Reduce, and gossip sends weights",
             "choose topology 'allreduce' (in plain PyTorch, QuantizedAllReduce), or gossip with "
-            f"{for_gossip(averaging)!r}",
+            f"{get_gossip_format(averaging)!r}",
         )
 
 
-def for_gossip(averaging: str) -> str:
+def get_gossip_format(averaging: str) -> str:
     """Return the averaging to use for gossip before a run switches to All-Reduce: ``averaging`` itself, or
     its fallback if only All-Reduce supports it (``int4`` for ``int1``).
     """

@@ -113,7 +113,7 @@ class Quantizer:
         """
         return message.view(torch.bfloat16)[:, : self._height + self._width]
 
-    def fuse(self, counts: Iterable[int], device: torch.device) -> bool:
+    def compile_kernels(self, counts: Iterable[int], device: torch.device) -> bool:
         """Compile the quantization kernels with ``torch.compile`` for batches of each size in ``counts``.
         Return False, and stay eager, if compiling fails or the results differ from eager torch.
 

@@ -71,7 +71,7 @@ class Chunk:
         factors = _FACTOR_BITS * (self.rank + 1) if self.rank else 0  # with their exponents
         return count * (self.bits * height * width + (SCALE_BITS + factors) * (height + width))
 
-    def spans(self) -> Iterator[tuple[RowRange, slice]]:
+    def iter_tile_ranges(self) -> Iterator[tuple[RowRange, slice]]:
         """Yield each gradient row range in this chunk, with the slice of the chunk's tiles that holds it."""
         _, height, width = self.shape
         end = 0
@@ -104,7 +104,7 @@ class Chunk:
         two.
         """
         _, height, width = self.shape
-        for part, span in self.spans():
+        for part, span in self.iter_tile_ranges():
             matrix = flat[part.name].view(-1, part.width)[part.first : part.first + part.height]
             if self.bits is None:
                 yield tiles[span].view_as(matrix), matrix
@@ -176,7 +176,7 @@ def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None)
     ]
 
 
-def bits_per_number(shapes: Shapes, workers: int, bits: int, on_cpu: bool = False) -> float:
+def compute_bits_per_element(shapes: Shapes, workers: int, bits: int, on_cpu: bool = False) -> float:
     """Return the average bits that quantized All-Reduce sends per gradient element, including scales,
     low-rank factors, padding and unquantized vectors.
     """

@@ -9,10 +9,10 @@ from math import isfinite
 from typing import TypeVar
 
 from hf_decentral import averaging, codecs, topology
-from hf_decentral.codecs.formats import check_for_gossip
+from hf_decentral.codecs.formats import check_gossip_supports
 from hf_decentral.config.hosts import assign_hosts
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
-from hf_decentral.names import split
+from hf_decentral.names import split_outside_parentheses
 from hf_decentral.topology.base import Hosts
 
 T = TypeVar("T")
@@ -21,7 +21,7 @@ T = TypeVar("T")
 def parse_list(flag: str, text: str, parse: Callable[[str], T], expected: str, advice: str) -> list[T]:
     """Parse a comma-separated list and drop duplicates; ``parse`` raises ValueError for a bad item."""
     with suppress(ValueError):
-        if values := list(dict.fromkeys(parse(part) for part in split(text))):
+        if values := list(dict.fromkeys(parse(part) for part in split_outside_parentheses(text))):
             return values
     raise out_of_range(flag, text, expected, advice)
 
@@ -75,7 +75,7 @@ def check_name(kind: str, name: str | None, known: Iterable[str]) -> None:
         raise unknown_name(kind, name, known)
 
 
-def check_minimums(command: object, **minimums: int) -> None:
+def check_flag_minimums(command: object, **minimums: int) -> None:
     """Raise SettingsError if a field of ``command`` is below its minimum, passed as ``field=minimum``."""
     for name, smallest in minimums.items():
         value = getattr(command, name)
@@ -93,7 +93,7 @@ def check_averaging(text: str | None) -> None:
             "remove the semicolon and what follows it",
         )
     method, *inner = re.findall(r"(?<![\w.])[a-zA-Z_]\w*", text or "plain") or [text]
-    check_for_gossip(str(method))
+    check_gossip_supports(str(method))
     check_name("averaging", method, averaging.TABLE)
     for codec in inner:
         check_name("codec", codec, {*codecs.TABLE, *averaging.TABLE})

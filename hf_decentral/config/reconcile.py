@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hf_decentral.averaging.rules import parse_rules
-from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, check_for_all_reduce, check_for_gossip
+from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, check_all_reduce_supports, check_gossip_supports
 from hf_decentral.config.settings import Settings, import_algorithms
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, Strategy, is_auto
 from hf_decentral.errors import SettingsError, out_of_range, unsupported_period_error
@@ -48,7 +48,7 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
             "process as scripts/ad_psgd.py does",
         )
     given = {setting: values[setting] for setting in ("order", "averaging") if ranks[setting] <= own}
-    algorithm = algorithm.every(values["period"]).using(**given)
+    algorithm = algorithm.with_period(values["period"]).with_settings(**given)
     base, asked = values["topology"], ranks["topology"] <= own
     if base == ALLREDUCE and asked:
         raise SettingsError(
@@ -56,7 +56,7 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
             "expected one of them: the algorithms gossip, and All-Reduce does not",
             "leave the algorithm out for the baseline, or name a topology such as 'aer'",
         )
-    rounds = algorithm.rounds(Settings.topology if base == ALLREDUCE else base)
+    rounds = algorithm.format_topology(Settings.topology if base == ALLREDUCE else base)
     inner = rounds.removeprefix("every(").partition(", ")[2].removesuffix(")")  # of every(16, complete)
     if asked and not algorithm.takes_any_topology and base not in (rounds, inner):
         raise SettingsError(
@@ -117,7 +117,7 @@ def _reconcile_averaging(values: dict[str, Any], sources: dict[str, str], ranks:
     if values["topology"] == ALLREDUCE and ranks["averaging"] > ranks["topology"]:
         values["averaging"], sources["averaging"] = PLAIN, "default"
     if Strategy.parse(values["topology"], values["averaging"]).gradient_format is not None:
-        check_for_all_reduce(values["averaging"])
+        check_all_reduce_supports(values["averaging"])
     elif values["averaging"] in GRADIENT_ONLY:
         _switch_to_all_reduce_or_raise(values, sources)
 
@@ -127,9 +127,9 @@ def _switch_to_all_reduce_or_raise(values: dict[str, Any], sources: dict[str, st
     averaging, name = values["averaging"], values["topology"]
     for setting in ("algorithm", "write_cluster"):
         if values[setting] is not None:
-            check_for_gossip(averaging, f"with {setting}={values[setting]!r}, which needs gossip")
+            check_gossip_supports(averaging, f"with {setting}={values[setting]!r}, which needs gossip")
     if name != AUTO and sources["topology"] != "default":
-        check_for_gossip(averaging, f"with topology={name!r} ({sources['topology']})")
+        check_gossip_supports(averaging, f"with topology={name!r} ({sources['topology']})")
     values.update(topology=ALLREDUCE, cluster=None)
     sources["topology"] = f"averaging {averaging}"
 

@@ -1,6 +1,6 @@
 """Declare the settings of a run.
 
-A new one takes a field in :class:`Settings` and a key in :class:`Given`.
+A new one takes a field in :class:`Settings` and a key in :class:`SettingsKwargs`.
 The plugin's arguments, the environment, launch files, and the flags of the Trainer and the scripts follow.
 """
 
@@ -158,7 +158,7 @@ class Settings:
         return ", ".join(f"{n}={shown[n]} ({source})" for n, source in self.sources if shown[n] is not None)
 
 
-class Given(TypedDict, total=False):
+class SettingsKwargs(TypedDict, total=False):
     """Types of the plugin's keyword settings, for editors and type checkers. None means not given."""
 
     accum: int | None

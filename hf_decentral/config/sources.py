@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.codecs.formats import check_for_all_reduce
+from hf_decentral.codecs.formats import check_all_reduce_supports
 from hf_decentral.config.launch_file import PREFIX, read_settings
 from hf_decentral.config.reconcile import reconcile_settings
 from hf_decentral.config.settings import NAMES, Settings, parse_setting
@@ -56,7 +56,7 @@ def read_launch_settings() -> dict[str, tuple[Any, str]]:
     return {"averaging": (default, _DEFAULT_AVERAGING)} | found if default else found
 
 
-def check_values(values: Mapping[str, Any]) -> None:
+def check_setting_values(values: Mapping[str, Any]) -> None:
     """Raise SettingsError for an unknown setting or invalid value; conflicts between them are not checked."""
     _check_setting_names("setting", values)
     for name, value in values.items():
@@ -72,7 +72,7 @@ def default_to_all_reduce(run: Settings) -> Settings:
         sources = dict(run.sources) | dict.fromkeys(chosen, _DEFAULT_AVERAGING)
         averaging = run.averaging if run.is_given("averaging") else default
         run = replace(run, averaging=averaging, sources=tuple(sources.items()))
-    check_for_all_reduce(run.averaging)
+    check_all_reduce_supports(run.averaging)
     return replace(run, topology=ALLREDUCE)
 
 

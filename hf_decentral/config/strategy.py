@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from hf_decentral.codecs.formats import QUANTIZED, for_gossip
+from hf_decentral.codecs.formats import QUANTIZED, get_gossip_format
 
 ALLREDUCE = "allreduce"
 """The value of ``topology`` with which workers average gradients instead of gossiping."""
@@ -35,8 +35,12 @@ class Strategy:
         """Return the strategy that ``topology`` and ``averaging`` describe, without validating them."""
         if topology == ALLREDUCE:
             return cls(gradient_format=averaging)
-        first, step = split_switch(topology)
-        return cls(first, averaging) if step is None else cls(first, for_gossip(averaging), averaging, step)
+        first, step = split_all_reduce_switch(topology)
+        return (
+            cls(first, averaging)
+            if step is None
+            else cls(first, get_gossip_format(averaging), averaging, step)
+        )
 
     @property
     def gossips(self) -> bool:
@@ -54,7 +58,7 @@ class Strategy:
         return is_auto(self.gossip_topology or "")
 
 
-def split_switch(topology: str) -> tuple[str, int | None]:
+def split_all_reduce_switch(topology: str) -> tuple[str, int | None]:
     """Return the first topology of a schedule, and the step at which it switches to All-Reduce, or None.
 
     For example, ``"then(ring, 500, allreduce)"`` gives ``("ring", 500)``.

@@ -90,7 +90,7 @@ class ElasticAllReduce(ElasticHandler):
         super().begin_step(step)
         self._reduced = self._queued = False
         self._step, self._losses = step, []
-        self._wants_check |= replicas.is_check_due(step)
+        self._wants_check |= replicas.is_replica_check_due(step)
 
     def average_token_count(self, count: float) -> float:
         """Return the mean over the live hosts of the tokens in this step. Collective.
@@ -220,7 +220,7 @@ class ElasticAllReduce(ElasticHandler):
     def _resync_weights_between_hosts(self, fingerprints: Tensor) -> list[str]:
         membership = self._membership
 
-        def attempt() -> tuple[list[int], replicas.Drift | None, list[Tensor] | None]:
+        def attempt() -> tuple[list[int], replicas.ReplicaDrift | None, list[Tensor] | None]:
             group, slots = membership.group, membership.slots
             drift = replicas.find_drift(self._params, *membership.wait([group.gather(fingerprints)]))
             if drift is None:

@@ -43,7 +43,7 @@ def describe_model_configs(model: nn.Module) -> dict[str, str]:
     }
 
 
-def digest(value: Any) -> str:
+def compute_json_hash(value: Any) -> str:
     """Return a short hash of a JSON-serializable value."""
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:8]
 
@@ -56,7 +56,7 @@ def _get_config_fields(config: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:
 
 def _format_value(value: Any) -> str:
     text = json.dumps(value, sort_keys=True, default=_to_comparable_json)
-    return text if len(text) <= _LONGEST else f"hash {digest(text)}"
+    return text if len(text) <= _LONGEST else f"hash {compute_json_hash(text)}"
 
 
 def _to_comparable_json(value: Any) -> Any:
@@ -66,7 +66,7 @@ def _to_comparable_json(value: Any) -> Any:
     return sorted(map(str, value)) if isinstance(value, set | frozenset) else type(value).__name__
 
 
-def describe_rows(dataset: Any) -> dict[str, str]:
+def hash_sampled_rows(dataset: Any) -> dict[str, str]:
     """Return ``{label: hash}`` of the token ids in sampled dataset rows, to check that hosts have the same
     data; empty without an ``input_ids`` column.
 
@@ -77,4 +77,4 @@ def describe_rows(dataset: Any) -> dict[str, str]:
         return {}
     rows = range(0, len(dataset), max(1, len(dataset) // _COMPARED_ROWS))
     tokens = dataset.with_format(None, columns=["input_ids"])[list(rows)]["input_ids"]
-    return {"the training rows or their order": f"hash {digest(tokens)}"}
+    return {"the training rows or their order": f"hash {compute_json_hash(tokens)}"}

@@ -22,7 +22,7 @@ from hf_decentral.elastic.group import (
 )
 from hf_decentral.engine.all_reduce import MIN_ELEMENTS_TO_COMPILE
 from hf_decentral.engine.reduction import Reduction
-from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps
+from hf_decentral.transport.collectives import CollectiveKind, Exchange, Steps, WorkerPosition
 
 
 class HostScalars(NamedTuple):
@@ -66,7 +66,7 @@ class GradientAverager:
     def _plan_quantized_chunks(self, bits: int, device: torch.device, fuse: bool) -> None:
         shapes = {name: list(p.shape) or [1] for name, p in self._params.items()}
         reduction = self._reduction = Reduction(
-            shapes, bits, Position(self.group.rank, self.group.size), device
+            shapes, bits, WorkerPosition(self.group.rank, self.group.size), device
         )
         if fuse:
             reduction.compile_quantizers()
@@ -142,7 +142,7 @@ class GradientAverager:
         return jobs
 
     def _gather_scalars_and_grad_flags(self, own: Tensor) -> Steps:
-        received = yield Exchange(Hop.GATHER, own)
+        received = yield Exchange(CollectiveKind.GATHER, own)
         fields = len(HostScalars._fields)
         self.notes = [HostScalars(*row) for row in received[:, :fields].tolist()]
         self.used = received[:, fields:].any(0).tolist()

@@ -21,7 +21,7 @@ from hf_decentral.elastic.staging import CudaStaging
 from hf_decentral.errors import LaunchError
 from hf_decentral.network import get_source_address, join_address, split_address
 from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.collectives import Exchange, Hop, Steps
+from hf_decentral.transport.collectives import CollectiveKind, Exchange, Steps
 from hf_decentral.transport.lost import describe_cause
 
 Job = Callable[..., Any]
@@ -298,6 +298,6 @@ def yield_mean_exchanges(values: Tensor, hosts: int, wire: torch.dtype) -> Steps
     own = values.to(wire)
     if missing := -len(values) % hosts:
         own = torch.nn.functional.pad(own, (0, missing))
-    shards = yield Exchange(Hop.SCATTER, own)
-    mean = yield Exchange(Hop.GATHER, shards.view(hosts, -1).mean(0, dtype=values.dtype).to(wire))
+    shards = yield Exchange(CollectiveKind.SCATTER, own)
+    mean = yield Exchange(CollectiveKind.GATHER, shards.view(hosts, -1).mean(0, dtype=values.dtype).to(wire))
     values.copy_(mean[: len(values)])

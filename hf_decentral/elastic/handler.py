@@ -25,9 +25,9 @@ from hf_decentral.elastic.membership import EndedEarly, Membership
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_step_loop_error
 from hf_decentral.engine.parameters import get_params
-from hf_decentral.engine.tally import Counters, Faults
+from hf_decentral.engine.tally import HostFaultCounts, TrafficCounters
 from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
-from hf_decentral.transport.processes import ring_traffic_factor
+from hf_decentral.transport.processes import compute_ring_traffic_factor
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -56,7 +56,7 @@ class ElasticHandler(SyncHandler):
         self._state: TrainingState | None = None
         self._params: dict[str, Tensor] = {}
         self._hooks: list[RemovableHandle] = []
-        self.tally.faults = Faults()
+        self.tally.faults = HostFaultCounts()
 
     @cached_property
     def _host(self) -> LocalProcessGroup:
@@ -241,7 +241,7 @@ class ElasticHandler(SyncHandler):
         while self._hooks:
             self._hooks.pop().remove()
         if hasattr(self, "_membership"):
-            self._keep_totals()
+            self._accumulate_traffic_totals()
             self._membership.close()
             del self._membership
         atexit.unregister(self.leave)
@@ -251,14 +251,16 @@ class ElasticHandler(SyncHandler):
         self.leave()
         super().reset()
 
-    def read_counters(self) -> Counters:
+    def read_counters(self) -> TrafficCounters:
         """Return this host's bytes sent and seconds waited, and DDP's traffic factor for the same number of
         workers.
         """
-        share = ring_traffic_factor(len(self.slots) * self.config.workers) if len(self.slots) > 1 else 0.0
-        return Counters(self.sent_bytes, self.waited_seconds, share)
+        share = (
+            compute_ring_traffic_factor(len(self.slots) * self.config.workers) if len(self.slots) > 1 else 0.0
+        )
+        return TrafficCounters(self.sent_bytes, self.waited_seconds, share)
 
-    def _list_senders(self) -> list[Any]:
+    def _list_traffic_sources(self) -> list[Any]:
         return [self._membership] if hasattr(self, "_membership") else []
 
 

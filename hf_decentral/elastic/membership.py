@@ -33,7 +33,7 @@ from hf_decentral.elastic.group import Group, GroupBroken, Job, MessageTag, yiel
 from hf_decentral.elastic.monitor import QuorumMonitor
 from hf_decentral.elastic.quorum import Commit, GroupPlan, HostStatus, list_hosts_ready_to_join
 from hf_decentral.elastic.state import TrainingState
-from hf_decentral.engine.tally import Tally
+from hf_decentral.engine.tally import StepStatistics
 from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind, PeerLost
 from hf_decentral.network import split_address
 from hf_decentral.transport.link_test import Link, measure_link
@@ -72,11 +72,11 @@ class Membership:
         config: ElasticConfig,
         run: dict[str, str],
         state: TrainingState,
-        tally: Tally | None = None,
+        tally: StepStatistics | None = None,
         model_bytes: int = 0,
     ) -> None:
         self.config, self._state = config, state
-        self._tally, self._model_bytes = tally or Tally(), model_bytes
+        self._tally, self._model_bytes = tally or StepStatistics(), model_bytes
         name = f"{time.time_ns()}-{secrets.token_hex(4)}"
         self.status = HostStatus(name, config.slot, config.slots, run)
         self._monitor = QuorumMonitor(config, self.status)

@@ -16,7 +16,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.elastic.chunks import hash_tensors
-from hf_decentral.elastic.configs import describe_model_configs, digest
+from hf_decentral.elastic.configs import compute_json_hash, describe_model_configs
 from hf_decentral.engine.parameters import get_params
 from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
 from hf_decentral.transport import messages
@@ -84,7 +84,7 @@ class TrainingState:
         layout = [(name, list(t.shape), t.dtype, t.requires_grad) for name, t in weights.items()]
         numbers = sum(t.numel() for t in weights.values())
         kinds = {name: type(held).__name__ for name, held in self._objects.items()}
-        model = f"{numbers} numbers in {len(weights)} tensors (layout {digest(repr(layout))})"
+        model = f"{numbers} numbers in {len(weights)} tensors (layout {compute_json_hash(repr(layout))})"
         return {"the model": model, **describe_model_configs(self._model), **kinds}
 
     def hash_weights(self) -> Iterator[int]:

@@ -146,11 +146,11 @@ class QuantizedAllReduce:
         Raises:
             RuntimeError: the model already has a communication hook.
             ParameterError: the model is neither, or is sharded across workers; see also
-                :meth:`follow`.
+                :meth:`prepare_ddp_model`.
         """
         model = getattr(model, "_orig_mod", model)  # unwrap torch.compile
         if isinstance(model, DistributedDataParallel):
-            self.follow(model)
+            self.prepare_ddp_model(model)
             model.register_comm_hook(self, comm_hook)
             return
         groups = [item for item in model.named_modules() if hasattr(item[1], "set_all_reduce_hook")]
@@ -175,7 +175,7 @@ class QuantizedAllReduce:
         for name, module in groups:
             cast("FSDPModule", module).set_all_reduce_hook(partial(self._reduce_fsdp_gradients, name))
 
-    def follow(self, model: DistributedDataParallel) -> None:
+    def prepare_ddp_model(self, model: DistributedDataParallel) -> None:
         """Prepare to average a DDP model's gradients without registering a communication hook; the caller's
         own hook must pass each bucket to :meth:`reduce`.
 

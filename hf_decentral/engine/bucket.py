@@ -13,8 +13,8 @@ from torch import Tensor
 from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging import Exchange, State
-from hf_decentral.averaging.rules import get_rule
-from hf_decentral.engine.parameters import count_copies, is_dense, to_local
+from hf_decentral.averaging.rules import get_rule_number
+from hf_decentral.engine.parameters import count_shard_replicas, is_dense, to_local
 from hf_decentral.errors import ParameterError
 from hf_decentral.transport import Pending, Processes, Send, Transport
 
@@ -25,7 +25,7 @@ Land = Callable[[Tensor, Tensor, State], None]
 """See :attr:`Averaging.land`."""
 
 
-class Transfer:
+class BucketTransfer:
     """An asynchronous exchange of one parameter bucket with the neighbours, used like a future. It sends what
     the averaging method's generator yields, and passes the replies back to the generator.
 
@@ -126,8 +126,8 @@ class Bucket:
 
     def __init__(self, tied: list[list[Tensor]], stack: int, shard_count: int = 1) -> None:
         self.tied = tied
-        self.copies = count_copies(tied[0][0], shard_count)
-        self.rule = get_rule(tied[0][0])
+        self.copies = count_shard_replicas(tied[0][0], shard_count)
+        self.rule = get_rule_number(tied[0][0])
         self._stack = stack
         params = self._params
         rows, align = stack or 1, max(1, _ALIGN_BYTES // params[0].element_size())
@@ -145,7 +145,7 @@ class Bucket:
         self.x = params[0].detach().new_zeros(rows, total)
         self._views = [view for _, view in self.iterate_param_views(self.x)]
         self._has_infinities = not all(bool(p.isfinite().all()) for p in params)
-        self.transfer: Transfer | None = None
+        self.transfer: BucketTransfer | None = None
 
     @property
     def in_flight_step(self) -> int | None:
@@ -188,7 +188,7 @@ class Bucket:
         """Return whether the parameters have changed since they were sent."""
         return not all(torch.equal(p, view) for p, view in zip(self._params, self._views, strict=True))
 
-    def apply(self, transfer: Transfer, state: State, land: Land | None = None) -> None:
+    def apply(self, transfer: BucketTransfer, state: State, land: Land | None = None) -> None:
         """Wait for this bucket's exchange, and update the parameters with the resulting average.
 
         Args:
@@ -209,7 +209,7 @@ class Bucket:
             raise
         self.transfer = None
 
-    def _add_averaging_update(self, transfer: Transfer) -> None:
+    def _add_averaging_update(self, transfer: BucketTransfer) -> None:
         """Add the change that averaging made to the sent copy to each parameter: ``p = (p - sent) +
         average``. A parameter that is unchanged since sending becomes exactly the average.
         """
@@ -274,7 +274,9 @@ def split_into_buckets(
     """
     kinds: dict[tuple[Any, ...], dict[tuple[int, int], list[Tensor]]] = {}
     for k, p in enumerate(reversed(params)):  # in the order of the backward pass
-        tied = kinds.setdefault((p.device, p.dtype, count_copies(p, shard_count), get_rule(p)), {})
+        tied = kinds.setdefault(
+            (p.device, p.dtype, count_shard_replicas(p, shard_count), get_rule_number(p)), {}
+        )
         own = to_local(p)
         tied.setdefault((own.data_ptr(), 0) if own.numel() else (0, k + 1), []).append(p)
     buckets: list[list[list[Tensor]]] = []

@@ -70,7 +70,7 @@ def average_(tensor: Tensor, transport: Transport) -> None:
     rows.copy_(mean if is_dtensor(tensor) else average_over_shards(mean, transport))
 
 
-def average_diverged(model: nn.Module, transport: Transport) -> None:
+def average_diverged_tensors(model: nn.Module, transport: Transport) -> None:
     """Average those tensors of a model that gossip does not cover and that differ between workers, such as
     BatchNorm's statistics. Collective.
     """

@@ -46,7 +46,7 @@ class GossipHandler(SyncHandler):
             model = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
             options = vars(self.config) | self._options()
             del options["workers"]
-            options["averaging"] = rules.select_rules(options["averaging"], model, models)
+            options["averaging"] = rules.select_rules_for_model(options["averaging"], model, models)
             self._decentralize_optimizer(optimizer, model, options)
             _decentralized.add(optimizer)
         super().prepare_optimizer(optimizer, models)
@@ -61,7 +61,7 @@ class GossipHandler(SyncHandler):
         trains it yet.
         """
         super().prepare_model(model)
-        if self.config.workers == 1 or self.exchanges(model):
+        if self.config.workers == 1 or self.exchanges_parameters(model):
             return
         # The model's optimizer may be prepared later.
         rules.apply_rules(model, (), rules.parse_rules(self.config.averaging)[1])
@@ -76,7 +76,7 @@ class GossipHandler(SyncHandler):
 
     def close(self) -> None:
         """Finish the exchanges, make the optimizers ordinary ones, and free the process groups."""
-        self._keep_totals()
+        self._accumulate_traffic_totals()
         for handle in self.handles:
             handle.remove()
             handle.transport.release()
@@ -90,7 +90,7 @@ class GossipHandler(SyncHandler):
             if handle.plan.method.informed:
                 handle.loss = loss.detach().mean().reshape(1)
 
-    def in_sync(self, optimizer: Optimizer) -> bool:
+    def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:
         """Return whether the parameters are equal on all workers, which under gossip holds only for a single
         worker.
         """

@@ -27,7 +27,7 @@ from hf_decentral.engine.ddp import time_ddp_all_reduce_wait, wrap_pre_forward
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.handshake import broadcast_from_first_worker
 from hf_decentral.engine.parameters import find_trained_models, get_trainable_params, to_local
-from hf_decentral.engine.tally import Counters
+from hf_decentral.engine.tally import TrafficCounters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_hosts
 from hf_decentral.transport.groups import destroy_unused_groups, track_groups
@@ -60,11 +60,11 @@ class AllReduceHandler(SyncHandler):
         self._unchecked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
     @property
-    def is_stock(self) -> bool:
+    def uses_stock_all_reduce(self) -> bool:
         """Whether gradients are averaged by torch's unmodified All-Reduce, with no compression or gossip."""
         return self.config.averaging == "plain" and not self.replicas_differ
 
-    def hosts(self) -> Hosts:
+    def find_worker_hosts(self) -> Hosts:
         """Return each worker's host number. Collective.
 
         It opens the transport even if the hosts are configured, so that later small messages have a deadline
@@ -82,7 +82,7 @@ class AllReduceHandler(SyncHandler):
         hook: Hook = partial(builtin, default_group)
         if self._should_quantize():
             reducer = self._create_quantized_all_reduce(model)
-            reducer.follow(model)
+            reducer.prepare_ddp_model(model)
             hook = reducer.reduce
         reduced = partial(
             _call_weak_method, weakref.WeakMethod(self._schedule_replica_check), weakref.ref(model)
@@ -109,7 +109,7 @@ class AllReduceHandler(SyncHandler):
         count = self._reductions[model] = self._reductions.get(model, 0) + 1
         requested = model in self._unchecked
         self._unchecked.discard(model)
-        return self.config.workers > 1 and (requested or replicas.is_check_due(count))
+        return self.config.workers > 1 and (requested or replicas.is_replica_check_due(count))
 
     def request_replica_check(self) -> None:
         """Make the workers compare their weights after the next gradient All-Reduce, and repair any
@@ -122,7 +122,10 @@ class AllReduceHandler(SyncHandler):
         with worker 0's. Collective.
         """
         gossiping = {
-            id(p) for held in self.optimizers if not self.in_sync(held) for p in get_trainable_params(held)
+            id(p)
+            for held in self.optimizers
+            if not self.keeps_replicas_equal(held)
+            for p in get_trainable_params(held)
         }
         ignored = getattr(model, "parameters_to_ignore", ())
         named = (model.module if isinstance(model, DistributedDataParallel) else model).named_parameters()
@@ -149,12 +152,12 @@ class AllReduceHandler(SyncHandler):
     def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
         return lambda: True
 
-    def takes_over_fsdp(self, reduce_dtype: torch.dtype | None) -> bool:
+    def replaces_fsdp_all_reduce(self, reduce_dtype: torch.dtype | None) -> bool:
         """Return whether this handler averages gradients between workers in place of FSDP2, which it does
         only to quantize them.
         """
         self._wire_dtype = reduce_dtype
-        return not self.is_stock and self._should_quantize()
+        return not self.uses_stock_all_reduce and self._should_quantize()
 
     def prepare_fsdp(self, model: nn.Module) -> None:
         """Attach a quantized All-Reduce to an FSDP2 model, to average its gradients between workers."""
@@ -163,14 +166,14 @@ class AllReduceHandler(SyncHandler):
         self.models.append(model)
 
     def _should_quantize(self) -> bool:
-        hosts = self.hosts()
+        hosts = self.find_worker_hosts()
         return self.config.averaging in QUANTIZED and should_quantize(hosts)
 
     def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
         destroy_unused_groups(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
         reducer = track_groups(
-            partial(QuantizedAllReduce, config.averaging, self.hosts(), timeout, config.mesh)
+            partial(QuantizedAllReduce, config.averaging, self.find_worker_hosts(), timeout, config.mesh)
         )
         self._reducers[_unwrap_compiled(model)] = reducer
         return reducer
@@ -184,7 +187,7 @@ class AllReduceHandler(SyncHandler):
     @contextmanager
     def _monitor_ddp_pre_forward(self) -> Iterator[None]:
         self.on_forward()
-        with self.translate_errors(), self.time_waits():  # DDP broadcasts buffers here
+        with self.translate_errors(), self.time_communication_wait():  # DDP broadcasts buffers here
             yield
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
@@ -193,7 +196,7 @@ class AllReduceHandler(SyncHandler):
         if self._has_ddp and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
             self._times_ddp |= time_ddp_all_reduce_wait(loss, self.stopwatch)
 
-    def read_counters(self) -> Counters:
+    def read_counters(self) -> TrafficCounters:
         """Return the bytes sent and seconds waited so far, including gradient traffic. Unquantized gradients
         are estimated as a ring All-Reduce.
         """
@@ -202,7 +205,7 @@ class AllReduceHandler(SyncHandler):
         sent += share * self._gradient_bytes + sum(
             own.count_bytes_sent_to(self.tally.remote or ()) for own in reducers
         )
-        return Counters(sent, waited if reducers or self._times_ddp else None, share, averaged)
+        return TrafficCounters(sent, waited if reducers or self._times_ddp else None, share, averaged)
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
@@ -217,7 +220,11 @@ class AllReduceHandler(SyncHandler):
         if not unsynced or not find_trained_models(optimizer, unsynced):
             return
         self.tally.restart()
-        if not self.is_stock and not self._warned_of_local_steps and torch.distributed.get_rank() == 0:
+        if (
+            not self.uses_stock_all_reduce
+            and not self._warned_of_local_steps
+            and torch.distributed.get_rank() == 0
+        ):
             self._warned_of_local_steps = True
             logger.warning(
                 "averaging=%r is not used: the optimizer steps inside no_sync(), as under "
@@ -244,7 +251,7 @@ class AllReduceHandler(SyncHandler):
 
     def close(self) -> None:
         """End the training of the current models, and free their residuals and process groups."""
-        self._keep_totals()
+        self._accumulate_traffic_totals()
         for reducer in self.reducers:
             reducer.close()
         for model in self.models:
@@ -264,7 +271,7 @@ class AllReduceHandler(SyncHandler):
         ring = 2 * (self.config.workers - 1) / self.config.workers * self._gradient_bytes
         return super().sent_bytes + ring
 
-    def _list_senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
+    def _list_traffic_sources(self) -> Sequence[Gossip | QuantizedAllReduce]:
         return [*self.handles, *self.reducers]
 
     def state_dict(self) -> list[dict[str, Tensor]]:

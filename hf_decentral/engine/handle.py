@@ -80,7 +80,7 @@ class Gossip(GossipStep):
             for bucket in buckets:
                 bucket.copy_to_params(self.transport.average_(bucket.values()))
             if model is not None:
-                consensus.average_diverged(model, self.transport)
+                consensus.average_diverged_tensors(model, self.transport)
             self._states.reset(buckets)
             self._loads = None
 

@@ -17,17 +17,17 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.averaging.rules import mark_ignored
+from hf_decentral.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.engine import consensus, registry, replicas
 from hf_decentral.engine.parameters import get_trainable_params
-from hf_decentral.engine.tally import Counters, Tally
+from hf_decentral.engine.tally import StepStatistics, TrafficCounters
 from hf_decentral.errors import LaunchError
 from hf_decentral.files import get_manual_path
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import Processes, find_hosts, messages
 from hf_decentral.transport.lost import StatusNotes, describe_cause, is_connection_error
-from hf_decentral.transport.processes import gather_processes, open_transport, ring_traffic_factor
+from hf_decentral.transport.processes import compute_ring_traffic_factor, gather_processes, open_transport
 from hf_decentral.transport.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
@@ -90,14 +90,14 @@ class SyncHandler:
         self.config = config
         self.models: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
-        self.tally, self.stopwatch = Tally(), Stopwatch()
+        self.tally, self.stopwatch = StepStatistics(), Stopwatch()
         self.save_on_signal: Callable[[], object] | None = None
         self._step_hooks: list[RemovableHandle] = []
         self._transport: Processes | None = None
         self._sent, self._waited = _RunningTotal("sent_bytes"), _RunningTotal("waited_seconds")
 
     @property
-    def is_stock(self) -> bool:
+    def uses_stock_all_reduce(self) -> bool:
         """Whether gradients are averaged by torch's unmodified All-Reduce, with no compression or gossip."""
         return False
 
@@ -113,7 +113,7 @@ class SyncHandler:
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Set up gradient communication for a model that was just wrapped in DDP."""
 
-    def takes_over_fsdp(self, reduce_dtype: torch.dtype | None) -> bool:
+    def replaces_fsdp_all_reduce(self, reduce_dtype: torch.dtype | None) -> bool:
         """Return whether this handler does the communication between workers, so that FSDP2 must only shard
         inside each worker.
         """
@@ -129,13 +129,13 @@ class SyncHandler:
 
     def prepare_model(self, model: nn.Module) -> None:
         """Register a new model for synchronization; call it after preparing the model's optimizers."""
-        mark_ignored(model)
+        mark_ddp_ignored_tensors(model)
         registry.notify_rules_changed()
         self.models.append(model)
 
     def reset(self) -> None:
         """Drop the references to models and optimizers. Those that the caller keeps stay synchronized."""
-        self._keep_totals()
+        self._accumulate_traffic_totals()
         while self._step_hooks:
             self._step_hooks.pop().remove()
         self.models, self.optimizers = [], []
@@ -171,7 +171,7 @@ class SyncHandler:
         """
         return self.translate_errors()
 
-    def in_sync(self, optimizer: Optimizer) -> bool:
+    def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer's parameters should be equal on all workers."""
         return True
 
@@ -204,7 +204,7 @@ class SyncHandler:
         """The :class:`Gossip` objects of this handler's optimizers, oldest first; empty without gossip."""
         return []
 
-    def exchanges(self, model: nn.Module) -> bool:
+    def exchanges_parameters(self, model: nn.Module) -> bool:
         """Return whether a decentralized optimizer averages any of this model's parameters by gossip."""
         params = {id(p) for p in model.parameters()}
         return any(handle.owns(params) for handle in self.handles)
@@ -212,14 +212,14 @@ class SyncHandler:
     @property
     def sent_bytes(self) -> float:
         """Bytes that this process has sent."""
-        return self._sent.read(self._list_senders())
+        return self._sent.read(self._list_traffic_sources())
 
     @property
     def waited_seconds(self) -> float:
         """Seconds that this process has waited for others."""
-        return self._waited.read(self._list_senders())
+        return self._waited.read(self._list_traffic_sources())
 
-    def read_counters(self) -> Counters:
+    def read_counters(self) -> TrafficCounters:
         """Return the bytes that this process has sent to remote workers and the seconds it has waited so far,
         for the report at the end of the run.
         """
@@ -230,25 +230,25 @@ class SyncHandler:
         sent = averaged + sum(own.sent_to[k] for own in transports for k in remote)
         waited = self.waited_seconds + self.stopwatch.seconds
         waited += 0.0 if self._transport is None else self._transport.waited_seconds
-        return Counters(
-            sent, waited, ring_traffic_factor(workers) if self.tally.ring_leaves else 0.0, averaged
+        return TrafficCounters(
+            sent, waited, compute_ring_traffic_factor(workers) if self.tally.ring_leaves else 0.0, averaged
         )
 
-    def time_waits(self) -> AbstractContextManager[None]:
+    def time_communication_wait(self) -> AbstractContextManager[None]:
         """Return a context whose duration counts as communication wait time in the report at the end of the
         run.
         """
         return nullcontext() if self.tally.remote is None else self.stopwatch.time_block()
 
-    def _list_senders(self) -> Sequence[Gossip | QuantizedAllReduce]:
+    def _list_traffic_sources(self) -> Sequence[Gossip | QuantizedAllReduce]:
         return self.handles
 
-    def _keep_totals(self) -> None:
+    def _accumulate_traffic_totals(self) -> None:
         """Add the bytes sent and seconds waited by the current optimizers and reducers to the running totals,
         before those objects are dropped.
         """
-        self._sent.retain(self._list_senders())
-        self._waited.retain(self._list_senders())
+        self._sent.retain(self._list_traffic_sources())
+        self._waited.retain(self._list_traffic_sources())
 
     # ---- checkpoints ----
 
@@ -268,7 +268,9 @@ class SyncHandler:
         It sends no weights, since a signal may be pending. The next step repairs what it finds.
         """
         trained = (
-            p for optimizer in filter(self.in_sync, self.optimizers) for p in get_trainable_params(optimizer)
+            p
+            for optimizer in filter(self.keeps_replicas_equal, self.optimizers)
+            for p in get_trainable_params(optimizer)
         )
         params = {str(index): p for index, p in enumerate(trained)}
         shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())
@@ -293,7 +295,7 @@ class SyncHandler:
             self._transport = open_transport(self.config.comm_timeout, self.config.mesh)
         return self._transport
 
-    def hosts(self) -> Hosts:
+    def find_worker_hosts(self) -> Hosts:
         """Return the host of each worker. Collective."""
         return self.config.hosts or (find_hosts(self.transport) if self.config.workers > 1 else None)
 
@@ -304,7 +306,7 @@ class SyncHandler:
         if (transport := self._find_open_transport()) is not None:
             return gather_processes(transport, value)
         with self.translate_errors():
-            return gather_world(value) if self.config.workers > 1 else [value]
+            return gather_from_all_ranks(value) if self.config.workers > 1 else [value]
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -325,7 +327,7 @@ class SyncHandler:
         return next((own for own in transports if isinstance(own, Processes)), self._transport)
 
 
-def gather_world(value: Any) -> list[Any]:
+def gather_from_all_ranks(value: Any) -> list[Any]:
     """Gather a Python value from all ranks of the default group, without pickle. Collective."""
     return messages.gather(value)
 

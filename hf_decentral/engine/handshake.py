@@ -14,7 +14,12 @@ from torch import Tensor
 from hf_decentral.engine.checks import Describe
 from hf_decentral.engine.consensus import view_with_worker_axis
 from hf_decentral.engine.parameters import is_dense
-from hf_decentral.errors import MismatchError, format_by_worker, refer_to_worker, worker_mismatch_error
+from hf_decentral.errors import (
+    MismatchError,
+    format_by_worker,
+    shorten_duplicate_error,
+    worker_mismatch_error,
+)
 from hf_decentral.transport import Transport
 
 T = TypeVar("T")
@@ -66,12 +71,12 @@ def check_agreement(transport: Transport, settings: SettingRows, error: Exceptio
             "all workers begin together",
             "fix that worker's error and start again",
         )
-        refer_to_worker(min(problems), failed)
+        shorten_duplicate_error(min(problems), failed)
         raise failed
     disagreement = _find_mismatch([rows for rows, _ in reports])
     if disagreement is not None:
         if transport.local[0]:
-            refer_to_worker(0, disagreement)
+            shorten_duplicate_error(0, disagreement)
         raise disagreement
 
 
@@ -120,7 +125,7 @@ def _find_mismatch(settings: list[SettingRows]) -> MismatchError | None:
     return worker_mismatch_error(subject, majority, others)
 
 
-def check_same(subject: str, values: Sequence[str]) -> None:
+def check_same_on_all_workers(subject: str, values: Sequence[str]) -> None:
     """Raise a :class:`MismatchError` about ``subject`` unless ``values``, one from each worker, are all
     equal.
     """

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def interrupt_waits(seconds: float) -> None:
+def abort_slow_exchanges(seconds: float) -> None:
     """Abort the gossip exchanges for which an optimizer step has waited at least ``seconds``, so that a run
     can save its checkpoint after a stop signal. Call it from another thread.
     """
@@ -31,7 +31,7 @@ def _interrupt_transport(handle: Gossip) -> None:
         handle.transport.interrupt()
 
 
-def reconcile_rounds(gather: Callable[[Any], list[Any]]) -> None:
+def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
     """Make all workers agree, after a stop signal, on which pending gossip exchanges are sent and which are
     abandoned; it does not wait for the exchanges. Collective.
 

@@ -17,7 +17,7 @@ from hf_decentral.codecs.base import SMALL_BUCKET_BYTES
 from hf_decentral.engine.bucket import Bucket, Buckets
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.errors import checkpoint_mismatch_error
-from hf_decentral.topology.traffic import count_mean_sent
+from hf_decentral.topology.traffic import count_mean_copies_sent
 
 logger = logging.getLogger(__name__)
 
@@ -62,7 +62,10 @@ class AveragingStates:
             SettingsError: the parameters are complex, and the method needs real ones.
         """
         plans = [self._plan.for_rule(bucket.rule) for bucket in buckets]
-        if any(plan.method.real and b.x.is_complex() for plan, b in zip(plans, buckets, strict=True)):
+        if any(
+            plan.method.needs_real_parameters and b.x.is_complex()
+            for plan, b in zip(plans, buckets, strict=True)
+        ):
             raise complex_parameters_error()
         if self.stateless:
             self.states = [State() for _ in buckets]
@@ -85,7 +88,7 @@ class AveragingStates:
                     if isinstance(item, Tensor)
                 }
             )
-            plan.method.prepare(x, plan.topology.repeated() or (), bucket.layout, state)
+            plan.method.prepare(x, plan.topology.list_repeating_rounds() or (), bucket.layout, state)
             if loaded and known and set(state) != known:  # diverged workers cannot start new state
                 raise checkpoint_mismatch_error("another topology", f"topology {plan.topology.name!r}")
         if not self._workers[0]:
@@ -116,12 +119,12 @@ class AveragingStates:
 def _warn_if_compression_sends_more(plan: Plan, buckets: Sequence[tuple[Bucket, State]]) -> None:
     """Warn if compressed gossip would send more bytes per round than uncompressed averaging."""
     message, parameter_bytes = plan.method.message, sum(bucket.x[0].nbytes for bucket, _ in buckets)
-    active = plan.topology.active()
+    active = plan.topology.list_active_rounds()
     if message is None or parameter_bytes < SMALL_BUCKET_BYTES or not active:
         return
     message_bytes = sum(message(bucket.x, state) for bucket, state in buckets)
-    compressed = message_bytes * count_mean_sent(plan.topology, active, coded=True)
-    plain = parameter_bytes * count_mean_sent(plan.topology, active)
+    compressed = message_bytes * count_mean_copies_sent(plan.topology, active, coded=True)
+    plain = parameter_bytes * count_mean_copies_sent(plan.topology, active)
     if compressed > plain:
         _log_compression_overhead(plan.averaging, plan.topology.name, compressed / 1e6, plain / 1e6)
 

@@ -10,11 +10,11 @@ from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import Plan
 from hf_decentral.averaging.rules import parse_rules
-from hf_decentral.codecs.formats import check_for_gossip
+from hf_decentral.codecs.formats import check_gossip_supports
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.rounds import Order
 from hf_decentral.topology.base import Hosts, Topology
-from hf_decentral.topology.combinators import subsample_rounds
+from hf_decentral.topology.combinators import insert_local_steps
 
 __all__ = ["Order", "Plan", "make_overlap_error", "make_plan"]
 
@@ -48,7 +48,7 @@ def make_plan(
         raise out_of_range("bucket_mb", bucket_mb, "megabytes, more than 0", "leave it out for 4")
     method, rules = parse_rules(averaging)
     for name in (method, *(rule.averaging for rule in rules)):
-        check_for_gossip(name)
+        check_gossip_supports(name)
     plan = Plan(topology, averaging, methods.build(method), Order(order), bucket_mb, delay, rules)
     _check_plan(plan)
     return _add_per_rule_subplans(plan)
@@ -56,7 +56,7 @@ def make_plan(
 
 def _check_plan(plan: Plan) -> None:
     """Check that a gossip plan's topology, averaging method, step order and delay are compatible."""
-    if plan.method.repeats and plan.topology.repeated() is None:
+    if plan.method.repeats and plan.topology.list_repeating_rounds() is None:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, whose rounds do "
             "not repeat",
@@ -81,13 +81,13 @@ def _add_per_rule_subplans(plan: Plan) -> Plan:
                 "leave every() out of the rule, or above() out of the topology",
             )
         if rule.steps:
-            topology = plan.topology if rule.steps == 1 else subsample_rounds(rule.steps, plan.topology)
+            topology = plan.topology if rule.steps == 1 else insert_local_steps(rule.steps, plan.topology)
             other = replace(plan, topology=topology, averaging=rule.averaging, rules=())
             others[number] = replace(other, method=methods.build(rule.averaging))
             _check_plan(others[number])
     # A method that supplies the momentum would leave worker-local parameters without any.
     for one in (plan, *others.values()) if others or (plan.rules and plan.method.single) else ():
-        if not one.method.combines:
+        if not one.method.works_with_parameter_rules:
             raise SettingsError(
                 f"averaging={plan.averaging!r} was given, with rules for some parameters",
                 f"expected methods that only encode weights; {one.averaging!r} changes training too",

@@ -30,16 +30,22 @@ from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.quantizer import Quantizer, make_quantizer
 from hf_decentral.codecs.tiles import Chunk, Shapes
 from hf_decentral.errors import CheckpointError, SettingsError, unknown_name
-from hf_decentral.transport.collectives import Exchange, Hop, Position, Steps, simulate_collectives
+from hf_decentral.transport.collectives import (
+    CollectiveKind,
+    Exchange,
+    Steps,
+    WorkerPosition,
+    simulate_collectives,
+)
 
 logger = logging.getLogger(__name__)
 # Shared by all chunks of one shape, so that it is compiled and checked once.
-_get_quantizer, _compile_quantizer = cache(make_quantizer), cache(Quantizer.fuse)
+_get_quantizer, _compile_quantizer = cache(make_quantizer), cache(Quantizer.compile_kernels)
 _MIN_NONZERO_SHARE = 0.99  # a gradient with fewer nonzero elements counts as masked
 
 
 @cache
-def _announce_compiling() -> None:
+def _log_compilation_notice() -> None:
     if os.environ.get("LOCAL_RANK", "0") == "0":
         logger.warning("Compiling the quantizer. That can take a minute, and less once torch has cached it.")
 
@@ -71,7 +77,12 @@ class Reduction:
     """
 
     def __init__(
-        self, shapes: Shapes, bits: int, position: Position, device: torch.device, numbers: int | None = None
+        self,
+        shapes: Shapes,
+        bits: int,
+        position: WorkerPosition,
+        device: torch.device,
+        numbers: int | None = None,
     ) -> None:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         if bits < 4 and position.hosts > 1 and device.type == "mps":
@@ -124,7 +135,7 @@ class Reduction:
         for chunk, quantizer in self._quantizers.items():
             hosts, shard = self._residuals[chunk].shape[:2]
             if isinstance(quantizer, Quantizer):
-                _announce_compiling()
+                _log_compilation_notice()
                 fused &= _compile_quantizer(
                     quantizer, (chunk.shape[0], (hosts - 1) * shard, shard), self.checksum.device
                 )
@@ -138,19 +149,21 @@ class Reduction:
         quantizer = self._quantizers.get(chunk)
         tiles = chunk.gather(gradients, torch.float32)
         if workers_per_host > 1:
-            tiles = _sum_over_senders((yield Exchange(Hop.SCATTER_INSIDE, tiles)), workers_per_host)
+            tiles = _sum_over_senders(
+                (yield Exchange(CollectiveKind.SCATTER_INSIDE, tiles)), workers_per_host
+            )
         if quantizer is None:
-            message = _sum_over_senders((yield Exchange(Hop.SCATTER, tiles)), hosts)
+            message = _sum_over_senders((yield Exchange(CollectiveKind.SCATTER, tiles)), hosts)
         else:
             own, message = self._quantize_outgoing_shards(chunk, tiles)
             del tiles  # a chunk in flight holds only its messages and its own shard
             message = self._sum_and_quantize_own_shard(
-                chunk, own, (yield Exchange(Hop.SCATTER, message, (own,)))
+                chunk, own, (yield Exchange(CollectiveKind.SCATTER, message, (own,)))
             )
             del own
-        message = yield Exchange(Hop.GATHER, message)
+        message = yield Exchange(CollectiveKind.GATHER, message)
         if workers_per_host > 1:
-            message = yield Exchange(Hop.GATHER_INSIDE, message)
+            message = yield Exchange(CollectiveKind.GATHER_INSIDE, message)
         self.checksum.add_((quantizer.scales(message) if quantizer else message).sum())
         weight = 1 / self._workers
         chunk.scatter(quantizer.decode(message, weight) if quantizer else message * weight, gradients)
@@ -267,7 +280,7 @@ def _split_norms_by_parameter(chunk: Chunk, norms: Tensor) -> dict[str, Tensor]:
     """
     return {
         f"{part.name}:{part.first},{span.start}-{span.stop} of {chunk.shape}:norms": norms.view(-1)[span]
-        for part, span in chunk.spans()
+        for part, span in chunk.iter_tile_ranges()
     }
 
 
@@ -298,7 +311,7 @@ class SimulatedAllReduce:
         named = list(parameters)[::-1]
         shapes, like = {name: tensor.shape[1:] for name, tensor in named}, named[0][1]
         self.workers = [
-            Reduction(shapes, get_bits_per_element(code), Position(w, len(like)), like.device)
+            Reduction(shapes, get_bits_per_element(code), WorkerPosition(w, len(like)), like.device)
             for w in range(len(like))
         ]
 

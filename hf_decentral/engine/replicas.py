@@ -19,7 +19,7 @@ _TOLERANCE = 1e-5
 _NOT_FINITE = 1e30
 
 
-class Drift(NamedTuple):
+class ReplicaDrift(NamedTuple):
     """The result of a comparison that found replicas whose weights differ from the first replica's.
 
     Attributes:
@@ -35,7 +35,7 @@ class Drift(NamedTuple):
     distance: float
 
 
-def is_check_due(step: int) -> bool:
+def is_replica_check_due(step: int) -> bool:
     """Return whether to compare the replicas' weights in this step: periodically, and a few times early on to
     catch a wrong setup.
     """
@@ -58,7 +58,7 @@ def compute_fingerprints(params: Iterable[Tensor]) -> Tensor:
     return stacked.nan_to_num_(_NOT_FINITE, _NOT_FINITE, -_NOT_FINITE)
 
 
-def find_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tensor]) -> Drift | None:
+def find_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tensor]) -> ReplicaDrift | None:
     """Return which replicas and parameters differ from the first replica, judged by each replica's parameter
     fingerprints; None if all agree up to rounding.
     """
@@ -71,10 +71,10 @@ def find_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tensor]) -> 
         return None
     largest = dict(zip(params, distances.amax(0).tolist(), strict=True))
     worst = max(largest, key=largest.__getitem__)
-    return Drift(replicas, [name for name in largest if largest[name] > 0], worst, largest[worst])
+    return ReplicaDrift(replicas, [name for name in largest if largest[name] > 0], worst, largest[worst])
 
 
-def warn_of_repair(drift: Drift, step: int, differing: str, source: str) -> None:
+def warn_of_repair(drift: ReplicaDrift, step: int, differing: str, source: str) -> None:
     """Log which replicas differed, and whose weights replaced theirs."""
     logger.warning(
         "Step %d: the weights of %s differed from those of %s, and were replaced by them (%d parameters; "

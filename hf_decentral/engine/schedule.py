@@ -40,7 +40,7 @@ class ConsensusSchedule:
         self._transport = transport
         self._idle = Round.identity(topology.workers)
         self._mean = Round.average([range(topology.workers)], topology.workers)
-        self._sketcher = Sketcher()
+        self._sketcher = RandomProjection()
         self._sketch: Tensor | None = None
         self._pending: Pending | None = None
         self._step = -1
@@ -127,7 +127,7 @@ class ConsensusSchedule:
             self.distance = sum(self._transport.gather_shards(squared)) ** 0.5
 
 
-class Sketcher:
+class RandomProjection:
     """Projects flat parameters to a short vector with random signs, to estimate distances between workers
     cheaply. The signs depend only on a tensor's index, so all processes draw the same.
     """

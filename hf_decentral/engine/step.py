@@ -33,7 +33,7 @@ from torch.optim import Optimizer
 from hf_decentral.averaging import rules
 from hf_decentral.averaging.base import Plan
 from hf_decentral.engine import consensus, registry, stopping
-from hf_decentral.engine.bucket import Bucket, Buckets, Transfer
+from hf_decentral.engine.bucket import Bucket, Buckets, BucketTransfer
 from hf_decentral.engine.checks import Describe, check_parameters
 from hf_decentral.engine.gradients import LearningRates, correct_gradients
 from hf_decentral.engine.handshake import broadcast_from_first_worker, build_on_all_ranks, describe_parameters
@@ -124,7 +124,7 @@ class GossipStep:
         return self.transport.workers
 
     @property
-    def transfers(self) -> dict[int, Transfer]:
+    def transfers(self) -> dict[int, BucketTransfer]:
         """The exchanges in flight, by bucket index."""
         return {k: b.transfer for k, b in enumerate(self._buckets or ()) if b.transfer is not None}
 
@@ -263,7 +263,7 @@ class GossipStep:
         exchange = plan.method(bucket.x, round, state)
         # After a signal the round may never be used, and the resumed run sends it again.
         held = stopping.probe is not None and stopping.probe() and self._can_stop_early
-        bucket.transfer = Transfer(
+        bucket.transfer = BucketTransfer(
             exchange, bucket.x, self.transport, step, index, plan.method.background, held
         )
         if plan.method.scales:
@@ -439,7 +439,7 @@ class GossipStep:
                     self.waiting_since = None
 
 
-def assign_rules(optimizer: Optimizer, model: nn.Module | None, given: Sequence[rules.Rule]) -> None:
+def assign_rules(optimizer: Optimizer, model: nn.Module | None, given: Sequence[rules.AveragingRule]) -> None:
     """Mark each parameter with its averaging rule, except those that only other optimizers train."""
     own = get_params(optimizer)
     trained = [set(map(id, get_params(handle.optimizer))) for handle in registry.list_handles()]

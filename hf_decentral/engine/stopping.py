@@ -24,13 +24,13 @@ def is_stop_requested() -> bool:
     return probe is not None and probe()
 
 
-def is_saving() -> bool:
+def is_saving_after_signal() -> bool:
     """Return whether the run is writing its last checkpoint after a stop signal."""
     return _saving
 
 
 @contextmanager
-def final_save() -> Iterator[None]:
+def mark_final_checkpoint_save() -> Iterator[None]:
     """Return a context that tells the engine that the last checkpoint after a stop signal is being saved."""
     global _saving
     _saving = True

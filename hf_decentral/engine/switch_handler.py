@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral import topology
-from hf_decentral.codecs.formats import for_gossip
+from hf_decentral.codecs.formats import get_gossip_format
 from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import gossip
 from hf_decentral.engine.gossip_handler import GossipHandler
@@ -59,11 +59,11 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
     def _decentralize_optimizer(
         self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]
     ) -> None:
-        hosts = self.hosts()
+        hosts = self.find_worker_hosts()
         rounds = build_gossip_phase(options["topology"], self._switch_step, self.config.workers, hosts)
-        phase = {"topology": rounds, "hosts": hosts, "averaging": for_gossip(options["averaging"])}
+        phase = {"topology": rounds, "hosts": hosts, "averaging": get_gossip_format(options["averaging"])}
         super()._decentralize_optimizer(optimizer, model, options | phase)
-        average_at_step(self._switch_step, optimizer, model)
+        schedule_global_average(self._switch_step, optimizer, model)
 
     @_disable_dynamo
     def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
@@ -81,15 +81,19 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
         All-Reduce.
         """
         super().before_backward(loss, scaler)
-        if scaler is not None and not self._scale_is_shared and any(map(self.in_sync, self.optimizers)):
+        if (
+            scaler is not None
+            and not self._scale_is_shared
+            and any(map(self.keeps_replicas_equal, self.optimizers))
+        ):
             scaler.load_state_dict(min(self.gather(scaler.state_dict()), key=lambda s: s.get("scale", 0)))
             self._scale_is_shared = True
 
-    def in_sync(self, optimizer: Optimizer) -> bool:
+    def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer has switched to All-Reduce, so that its parameters are equal on all
         workers.
         """
-        return super().in_sync(optimizer) or gossip(optimizer).step >= self._switch_step
+        return super().keeps_replicas_equal(optimizer) or gossip(optimizer).step >= self._switch_step
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
         """Restore the quantization residuals, and share the loss scale again, since the checkpoint may be
@@ -107,7 +111,7 @@ def build_gossip_phase(first: str, begins: int, workers: int, hosts: Hosts = Non
     return topology.then(topology.build(first, workers, hosts), begins, idle)
 
 
-def average_at_step(step: int, optimizer: Optimizer, model: nn.Module) -> None:
+def schedule_global_average(step: int, optimizer: Optimizer, model: nn.Module) -> None:
     """Register hooks that average a decentralized optimizer's weights and state over all workers once, when
     it has taken ``step`` steps.
     """

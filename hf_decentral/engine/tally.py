@@ -20,7 +20,7 @@ from hf_decentral.transport.link_test import Link
 _RECENT_STEPS = 256
 
 
-class Counters(NamedTuple):
+class TrafficCounters(NamedTuple):
     """A process's cumulative bytes sent and seconds waited, read after each optimizer step.
 
     Attributes:
@@ -37,7 +37,7 @@ class Counters(NamedTuple):
 
 
 @dataclass
-class Totals:
+class TrainingTotals:
     """A process's step count, time and traffic for the report at the end of a run.
 
     The sums leave out the first step, which warms up; ``compute_seconds`` is the median of the recent steps.
@@ -53,7 +53,7 @@ class Totals:
 
 
 @dataclass
-class Faults:
+class HostFaultCounts:
     """How often hosts were lost, joined or reconnected in a fault-tolerant run, and how long training paused,
     as one host saw it.
     """
@@ -64,7 +64,7 @@ class Faults:
     paused_seconds: float = 0.0
 
 
-class Tally:
+class StepStatistics:
     """Collects a process's step times and traffic after each optimizer step, for the report at the end of a
     run. It never communicates, and outlives the handler that feeds it.
 
@@ -80,19 +80,19 @@ class Tally:
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False
         self.link: Link | None = None
-        self.faults: Faults | None = None
+        self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}
         self.restart()
 
     def restart(self) -> None:
         """Reset the step count, times and traffic to zero."""
-        self._totals, self._ddp_bytes, self._stepping = Totals(), 0.0, False
+        self._totals, self._ddp_bytes, self._stepping = TrainingTotals(), 0.0, False
         self._first_optimizer_id = 0
-        self._last: tuple[float, Counters] | None = None
+        self._last: tuple[float, TrafficCounters] | None = None
         self._computing: deque[float] = deque(maxlen=_RECENT_STEPS)
 
     def watch_optimizer(
-        self, optimizer: Optimizer, read_counters: Callable[[], Counters]
+        self, optimizer: Optimizer, read_counters: Callable[[], TrafficCounters]
     ) -> list[RemovableHandle]:
         """Register step hooks that record an optimizer's traffic and step times, and return their handles.
         With several optimizers, only the first to step counts the steps of the run.
@@ -119,7 +119,7 @@ class Tally:
 
         return [optimizer.register_step_pre_hook(before_step), optimizer.register_step_post_hook(after_step)]
 
-    def _record_step_statistics(self, now: float, counters: Counters) -> None:
+    def _record_step_statistics(self, now: float, counters: TrafficCounters) -> None:
         last, self._last = self._last, (now, counters)
         ddp_bytes, self._ddp_bytes, totals = self._ddp_bytes, 0.0, self._totals
         totals.steps += 1
@@ -137,7 +137,7 @@ class Tally:
             totals.waited_seconds += waited
             self._computing.append(max(0.0, seconds - waited))
 
-    def totals(self) -> Totals:
+    def totals(self) -> TrainingTotals:
         """Return the steps, seconds and bytes accumulated since the last :meth:`restart`."""
         self._totals.compute_seconds = statistics.median(self._computing) if self._computing else 0.0
         return self._totals

@@ -144,7 +144,7 @@ class LocalLauncher:
             raise _make_launch_error(str(error).splitlines()[0].rstrip(".").lower(), log, start) from error
 
 
-def prepare(script: Sequence[str], log: Path) -> None:
+def run_data_preparation(script: Sequence[str], log: Path) -> None:
     """Run a script with ``--prepare_only``, so that it checks its flags and caches its model and data."""
     _run_with_log_file([*_build_unset_env_prefix(), sys.executable, *script, "--prepare_only"], log)
 

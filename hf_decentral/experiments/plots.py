@@ -15,7 +15,7 @@ from hf_decentral.experiments.tables import ROWS, format_cell
 Style = dict[str, str]
 
 
-def plot(
+def plot_comparison(
     runs: Sequence[FinishedRun | MethodRuns], path: Path, about: str = "", computed: bool = False
 ) -> None:
     """Plot the validation loss curves of compared runs, one per seed, and title the plot with how the best
@@ -33,7 +33,7 @@ def plot(
     methods = wrap_as_method_runs(runs)
     styles = _choose_line_styles(methods)
     scores = [key for key in ("bleu", "meteor") if any(method.values(key) for method in methods)]
-    figure = pictures.figure(12, 5.6 if scores else 5.2)
+    figure = pictures.create_figure(12, 5.6 if scores else 5.2)
     axes = figure.subplot_mosaic([["seconds", key] for key in scores or ["tokens"]], width_ratios=(2, 1))
     by_seconds = axes["seconds"]
     lines = _draw_loss_curves(by_seconds, "seconds", methods, styles)
@@ -42,7 +42,7 @@ def plot(
             by_seconds.axhline(target, color=styles[0]["color"], linewidth=0.8, linestyle=":")
     xlabel = "seconds of training" + (" (computed)" if computed else "")
     by_seconds.set(xlabel=xlabel, ylabel="validation loss", xlim=(0, 1.04 * by_seconds.get_xlim()[1]))
-    pictures.label_ends(by_seconds, lines, size=10)
+    pictures.label_line_ends(by_seconds, lines, size=10)
     for key in scores:
         _draw_score_bars(axes[key], key, methods, styles)
     if not scores:

@@ -106,9 +106,9 @@ def _read_args_file() -> list[str]:
 def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
     """Return whether flags, recipe, environment and launch file together select All-Reduce."""
     if hasattr(settings_class, "set_optimizer"):  # a Trainer's default topology depends on its optimizer
-        from hf_decentral.trainer.arguments import resolve_arguments  # heavy
+        from hf_decentral.trainer.arguments import resolve_training_settings  # heavy
 
-        return resolve_arguments(parsed_flags).topology == ALLREDUCE
+        return resolve_training_settings(parsed_flags).topology == ALLREDUCE
     return resolve_settings(read_flags(parsed_flags)).topology == ALLREDUCE
 
 

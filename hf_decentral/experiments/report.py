@@ -62,7 +62,7 @@ class Comparison:
     def show(self, console: Console) -> None:
         """Print tables, conclusions and warnings."""
         computed = self.computed_link is not None
-        console.print(tables.table(self.methods, computed))
+        console.print(tables.build_comparison_table(self.methods, computed))
         lines = describe_outcomes(self.methods)
         if self.similar_cluster_note:
             lines.append(self.similar_cluster_note)
@@ -88,7 +88,7 @@ class Comparison:
         about = "\n".join(filter(None, (setup, self.similar_cluster_note)))
         if self.mismatches:
             about = "Warning: these runs differ in model, tokenizer or data"
-        plots.plot(self.methods, path, about, computed=self.computed_link is not None)
+        plots.plot_comparison(self.methods, path, about, computed=self.computed_link is not None)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the comparison as a JSON-serializable dict."""
@@ -157,7 +157,7 @@ def write_experiment_index(
     write_json(folder / INDEX, {"about": about, **links, "with_paper": with_paper, "methods": methods})
 
 
-def load(folders: Sequence[Path]) -> Comparison:
+def load_comparison(folders: Sequence[Path]) -> Comparison:
     """Compare run folders, the baseline first, or the runs in one output folder of ``reproduce`` or ``demo``.
 
     Raises:

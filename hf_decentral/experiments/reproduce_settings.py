@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral import topology
-from hf_decentral.config.flag_values import check_averaging, check_minimums, check_name, parse_names
+from hf_decentral.config.flag_values import check_averaging, check_flag_minimums, check_name, parse_names
 from hf_decentral.config.options import option
 from hf_decentral.errors import out_of_range
 from hf_decentral.experiments import catalog
@@ -56,7 +56,7 @@ class ReproduceSettings:
         """Check the flags and return the experiment, with the size's defaults for flags not given."""
         check_name("task", self.task, catalog.TASKS)
         check_name("size", self.size, catalog.TASKS[self.task].sizes)
-        check_minimums(self, steps=1, workers=1, hosts=1, seeds=1, seed=0)
+        check_flag_minimums(self, steps=1, workers=1, hosts=1, seeds=1, seed=0)
         size = catalog.TASKS[self.task].sizes[self.size]
         hosts = self.hosts or size.hosts
         workers = self.workers or hosts * size.workers // size.hosts
@@ -105,9 +105,9 @@ def _check_variant(name: str, workers: int) -> None:
     if variant.topology.isidentifier():
         check_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
     if variant.topology == "allreduce":
-        from hf_decentral.codecs.formats import check_for_all_reduce  # imports torch
+        from hf_decentral.codecs.formats import check_all_reduce_supports  # imports torch
 
-        check_for_all_reduce(variant.averaging)
+        check_all_reduce_supports(variant.averaging)
     elif not re.search(r"\b(allreduce|auto)\b", variant.topology):  # only the plugin knows these
         topology.build(variant.topology, workers)
         check_averaging(variant.averaging)

@@ -86,7 +86,7 @@ class RunFolder:
                 "a new run begins in a folder without checkpoints",
                 "resume from them with --resume, or give another --output_dir, or delete them",
             )
-        if not complete and self._directory.find_latest(*self._directory.list_slots()):
+        if not complete and self._directory.find_latest(*self._directory.list_host_directories()):
             raise CheckpointError(
                 f"{str(self.output)!r} holds checkpoints of a run with a lighthouse",
                 "a run without one does not replace its results",
@@ -208,7 +208,7 @@ def get_slot_folder(output: str, slot: int | None) -> str:
             "with a lighthouse each host resumes from a folder of its own",
             "continue that run without --lighthouse, or give another --output_dir",
         )
-    return str(directory.get_slot(slot).root)
+    return str(directory.get_host_directory(slot).root)
 
 
 def mark_unfinished(folder: Path) -> None:

@@ -30,7 +30,7 @@ _OPTIMIZERS = {name.lower(): name for name in ("Adam", "AdamW", "AccumAdam", "Ac
 
 
 @dataclass(frozen=True)
-class Runner:
+class ExperimentRunner:
     """Trains the unfinished runs of an experiment, and writes its table, plot and JSON.
 
     Attributes:
@@ -171,7 +171,7 @@ class Runner:
                 log = state.job.folder / LOG
                 files.check_writable(log)
                 self._print(f"# Checking flags and preparing data; see {log}")
-                launchers.prepare(self.experiment.script_command(state.job), log)
+                launchers.run_data_preparation(self.experiment.script_command(state.job), log)
 
     def _launch_training_run(self, state: RunFolderState, launcher: LocalLauncher) -> None:
         self._prepare_folder(state)
@@ -213,7 +213,7 @@ class Runner:
         report.write_experiment_index(
             output, groups, about=about, link=link, computed=estimated_times, with_paper=self.with_paper
         )
-        comparison = report.load([output])
+        comparison = report.load_comparison([output])
         files.write_json(self.json, comparison.as_dict())
         comparison.show(self.console)
         if find_spec("matplotlib"):

@@ -82,7 +82,7 @@ def _build_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Tabl
     return result
 
 
-def table(runs: Sequence[FinishedRun | MethodRuns], computed: bool = False) -> Table:
+def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], computed: bool = False) -> Table:
     """Return a table with one column per method; ``computed`` marks its times as not measured."""
     methods = wrap_as_method_runs(runs)
     rows = []

@@ -56,9 +56,9 @@ def check_settings(settings: Mapping[str, str]) -> None:
             "remove that setting, and give --elastic on the first machine",
         )
     if values := {name: value for name, value in settings.items() if name != "optim"}:
-        from hf_decentral.config.sources import check_values
+        from hf_decentral.config.sources import check_setting_values
 
-        check_values(values)
+        check_setting_values(values)
 
 
 def make_settings_environment(settings: Mapping[str, str]) -> dict[str, str]:

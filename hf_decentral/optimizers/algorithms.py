@@ -8,7 +8,7 @@ from typing import Any
 
 from hf_decentral.averaging import OPTIONAL_CODECS
 from hf_decentral.errors import SettingsError, out_of_range, unsupported_period_error
-from hf_decentral.names import Table, split
+from hf_decentral.names import NameTable, split_outside_parentheses
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Algorithm:
         """Whether the user chooses the topology; False if the algorithm fixes its own."""
         return "{topology}" in self.topology
 
-    def every(self, period: int | None) -> Algorithm:
+    def with_period(self, period: int | None) -> Algorithm:
         """Return a copy of the algorithm that averages every ``period`` steps; None keeps the current
         period.
         """
@@ -61,7 +61,7 @@ class Algorithm:
             raise unsupported_period_error(str(self), self.topology if own else "...", period, own)
         return replace(self, period=period)
 
-    def using(self, order: str | None = None, averaging: str | None = None) -> Algorithm:
+    def with_settings(self, order: str | None = None, averaging: str | None = None) -> Algorithm:
         """Return a copy of the algorithm with another ``order`` (of averaging and optimizer step) or
         ``averaging`` method; None keeps the current one.
 
@@ -86,14 +86,14 @@ class Algorithm:
             )
         return replace(self, order=order, averaging=_fill_default_arguments(self.averaging, averaging))
 
-    def rounds(self, topology: str) -> str:
+    def format_topology(self, topology: str) -> str:
         """Return the topology expression to pass to ``decentralize``, given the user's topology."""
         return self.topology.format(topology=topology, period=self.period)
 
     def to_arguments(self, topology: str) -> dict[str, Any]:
         """Return the keyword arguments of ``decentralize()`` that run this algorithm."""
         return {
-            "topology": self.rounds(topology),
+            "topology": self.format_topology(topology),
             "order": self.order,
             "averaging": self.averaging,
             "delay": self.period if self.delay == "period" else self.delay,
@@ -114,7 +114,11 @@ def _expand_codec_shorthand(default: str, given: str) -> str:
     codec, semicolon, rules = given.partition(";")
     if codec.strip() not in codecs:
         return given
-    numbers = [part for part in split(default.partition("(")[2].partition(")")[0]) if part not in codecs]
+    numbers = [
+        part
+        for part in split_outside_parentheses(default.partition("(")[2].partition(")")[0])
+        if part not in codecs
+    ]
     return f"{_strip_arguments(default)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
 
 
@@ -123,7 +127,9 @@ def _fill_default_arguments(default: str, given: str) -> str:
     algorithm's ``default`` expression. Algorithms that share a method may differ in those.
     """
     method, semicolon, rules = given.partition(";")
-    defaults, arguments = (split(text.partition("(")[2].rpartition(")")[0]) for text in (default, method))
+    defaults, arguments = (
+        split_outside_parentheses(text.partition("(")[2].rpartition(")")[0]) for text in (default, method)
+    )
     if len(arguments) >= len(defaults) or method.count("(") != method.count(")"):
         return given
     completed = ", ".join([*arguments, *defaults[len(arguments) :]])
@@ -141,7 +147,7 @@ def _fixed_setting_error(algorithm: str, setting: str, fixed: object, given: obj
 
 _ASYNCHRONOUS = "its workers step and communicate asynchronously, each at its own pace"
 
-TABLE = Table(
+TABLE = NameTable(
     "algorithm",
     {
         "accumadam": Algorithm(

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, ParamsT
 
 from hf_decentral.errors import ParameterError, SettingsError
-from hf_decentral.optimizers.table import decay_groups, find_embeddings_and_head
+from hf_decentral.optimizers.table import find_embeddings_and_head, make_weight_decay_groups
 
 
 class MuonAdamW(Optimizer):
@@ -90,7 +90,7 @@ def build_from_model(
     """Build Muon for a model's hidden matrices and AdamW for the rest, at one rate (arXiv 2502.16982)."""
     outside = find_embeddings_and_head(model)
     groups = []
-    for group in decay_groups(model, weight_decay):
+    for group in make_weight_decay_groups(model, weight_decay):
         hidden = [p for p in group["params"] if p.ndim == 2 and id(p) not in outside]
         others = [p for p in group["params"] if p.ndim != 2 or id(p) in outside]
         groups += [

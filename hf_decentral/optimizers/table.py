@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import DecentralizedError, ParameterError, SettingsError, out_of_range, unknown_name
+from hf_decentral.names import NameTable, import_object
 from hf_decentral.names import Row as AnyRow
-from hf_decentral.names import Table, import_object
 
 if TYPE_CHECKING:
     from torch import nn
@@ -32,14 +32,14 @@ class OptimizerEntry(AnyRow):
     model_home: str = ""  # the dotted path of the function that builds it from a model
 
     @property
-    def from_model(self) -> Callable[..., Optimizer] | None:
+    def model_builder(self) -> Callable[..., Optimizer] | None:
         """The function that builds this optimizer from a whole model, as Muon needs; None if the usual
         weight-decay param groups are enough.
         """
         return import_object(self.model_home) if self.model_home else None
 
 
-OPTIMIZERS = Table(
+OPTIMIZERS = NameTable(
     "optimizer",
     {
         "accumadam": OptimizerEntry(".optimizers.accum_adam.AccumAdam"),
@@ -117,16 +117,16 @@ def build(
     check_settings(key, given)
     model = params_or_model if isinstance(params_or_model, nn.Module) else None
     scale = _resolve_embedding_scale(
-        embedding_scale, key, pregrouped=model is None or row.from_model is not None
+        embedding_scale, key, pregrouped=model is None or row.model_builder is not None
     )
     try:
         if model is None:
             optimizer: Optimizer = row.make(params_or_model, **given)
-        elif row.from_model is not None:
-            optimizer = row.from_model(model, **given)
+        elif row.model_builder is not None:
+            optimizer = row.model_builder(model, **given)
         else:
             decay = given.get("weight_decay", inspect.signature(row.make).parameters["weight_decay"].default)
-            optimizer = row.make(decay_groups(model, decay), **given)
+            optimizer = row.make(make_weight_decay_groups(model, decay), **given)
     except DecentralizedError:
         raise
     except ValueError as error:  # torch's own refusal of a value
@@ -135,7 +135,7 @@ def build(
             f"{key} was given {shown}", f"torch refuses it: {error}", "correct that setting"
         ) from error
     if model is not None and scale != 1:
-        scale_embeddings(optimizer, model, scale)
+        scale_embedding_lr(optimizer, model, scale)
     return optimizer
 
 
@@ -154,7 +154,7 @@ def _resolve_embedding_scale(scale: float | None, optimizer: str, pregrouped: bo
     return scale
 
 
-def decay_groups(model: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
+def make_weight_decay_groups(model: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
     """Put the trainable parameters into a group with weight decay and one without.
 
     Matrices and larger (embeddings among them) decay; vectors and scalars (norms, biases) do not.
@@ -177,7 +177,7 @@ def decay_groups(model: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
     return [group for group in groups if group["params"]]
 
 
-def scale_embeddings(optimizer: Optimizer, model: nn.Module, scale: float) -> None:
+def scale_embedding_lr(optimizer: Optimizer, model: nn.Module, scale: float) -> None:
     """Put the embeddings (and a head tied to them) in groups of their own, with ``scale`` times the rate.
 
     To be called before the first step and before a scheduler is made.

@@ -40,7 +40,7 @@ from hf_decentral.timing import choose
 from hf_decentral.timing.assumed import matches_model_size
 from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
-from hf_decentral.timing.measured import Measured, read_cluster_file, to_file_content
+from hf_decentral.timing.measured import Measured, read_cluster_file, serialize_cluster
 from hf_decentral.transport import find_hosts
 
 State = dict[str, Any]
@@ -120,7 +120,9 @@ class TopologyChooser:
         pattern = re.escape(self._settings.topology).replace(AUTO, ".+")
         return topology != ALLREDUCE and re.fullmatch(pattern, topology) is not None
 
-    def restore_choice(self, optimizers: Sequence[Optimizer], states: Sequence[State], same: bool) -> None:
+    def restore_auto_topology(
+        self, optimizers: Sequence[Optimizer], states: Sequence[State], same: bool
+    ) -> None:
         """Restore the chosen topology from a checkpoint, before optimizer states are loaded. Collective.
 
         Args:
@@ -226,7 +228,7 @@ class TopologyChooser:
             return
         path = Path(self._settings.write_cluster).expanduser()
         try:
-            files.write_json(path, to_file_content(measured))
+            files.write_json(path, serialize_cluster(measured))
             show(f"wrote the cluster measurements to {path}, for hf-decentral plan --cluster")
         except SettingsError as error:
             show(str(error))

@@ -24,7 +24,7 @@ from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.start_line import describe_strategy, format_start_line
 
 
-def unsupported(given: str, reason: str) -> SettingsError:
+def make_unsupported_error(given: str, reason: str) -> SettingsError:
     """Return the SettingsError for an option ``given`` that fault-tolerant (lighthouse) training lacks."""
     return SettingsError(f"{given} was given with a lighthouse", reason, "leave one of them out")
 
@@ -32,7 +32,7 @@ def unsupported(given: str, reason: str) -> SettingsError:
 def check_unsharded(accelerator: Accelerator, topology_object: object) -> None:
     """Raise for a sharded model or a ``Topology`` object, which fault-tolerant training does not support."""
     if given := launch.is_sharded(accelerator) or topology_object:
-        raise unsupported(str(given), "expected unsharded models, and a topology by its name")
+        raise make_unsupported_error(str(given), "expected unsharded models, and a topology by its name")
 
 
 def make_handler(run: Settings, config: SyncConfig) -> ElasticHandler:
@@ -50,10 +50,12 @@ def make_handler(run: Settings, config: SyncConfig) -> ElasticHandler:
 
 def _check_elastic_gossip_settings(run: Settings) -> None:
     if run.auto or run.strategy.switch_step is not None:
-        raise unsupported(f"topology={run.topology!r}", "expected 'allreduce' or a gossip topology by name")
+        raise make_unsupported_error(
+            f"topology={run.topology!r}", "expected 'allreduce' or a gossip topology by name"
+        )
     for name, allowed in (("averaging", ("plain", "bf16")), ("order", ("awc",)), ("delay", (None, 1))):
         if getattr(run, name) not in allowed:
-            raise unsupported(
+            raise make_unsupported_error(
                 f"gossip with {name}={getattr(run, name)!r} ({dict(run.sources)[name]})",
                 "gossip survives with averaging 'plain' or 'bf16', order 'awc' and no further delay; "
                 "topology='allreduce' with all its formats",
@@ -66,9 +68,11 @@ def _check_topology(name: str, elastic: ElasticConfig) -> None:
             built = topology.build(name, hosts)
         except TopologyError as error:
             reason = f"it cannot be formed by {hosts} live hosts; 'ring' and 'base_graph' serve any number"
-            raise unsupported(f"topology={name!r}", reason) from error
+            raise make_unsupported_error(f"topology={name!r}", reason) from error
         if built.push or built.least:
-            raise unsupported(f"topology={name!r}", "push-sum and consensus control need all hosts")
+            raise make_unsupported_error(
+                f"topology={name!r}", "push-sum and consensus control need all hosts"
+            )
 
 
 class ElasticReport(RunReport):

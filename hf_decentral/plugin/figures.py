@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from statistics import fmean
 
-from hf_decentral.engine.tally import Faults, Totals
+from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.plugin.start_line import PREFIX
 from hf_decentral.transport.link_test import Link
 
@@ -31,11 +31,11 @@ class RunSummary:
     """
 
     unit: str
-    totals: Sequence[Sequence[Totals]]
+    totals: Sequence[Sequence[TrainingTotals]]
     compute_seconds: Mapping[int, float]
     names: Mapping[int, str]
     link: Link | None = None
-    faults: Faults | None = None
+    faults: HostFaultCounts | None = None
     note: str = ""
     is_ddp: bool = False
     is_complete: bool = True
@@ -71,7 +71,7 @@ def _find_slowest_host(seconds: Mapping[int, float]) -> dict[str, float]:
 
 
 def _estimate_ddp_step_time(
-    run: RunSummary, link: Link, processes: Sequence[Totals], figures: Mapping[str, float]
+    run: RunSummary, link: Link, processes: Sequence[TrainingTotals], figures: Mapping[str, float]
 ) -> dict[str, float]:
     """Estimate lower and upper bounds for the time that a step would take with plain DDP on this link.
 
@@ -148,7 +148,7 @@ def _describe_slowest_host(run: RunSummary, known: Mapping[str, float]) -> str:
     return f"{name} computes {known['slowest_factor']:.1f} times as long as the fastest"
 
 
-def _describe_faults(faults: Faults | None) -> str:
+def _describe_faults(faults: HostFaultCounts | None) -> str:
     if faults is None:
         return ""
     events = {

@@ -61,7 +61,7 @@ def warn_of_ineffective_settings(accelerator: Accelerator, topology: str | None)
         )
 
 
-def check_world(accelerator: Accelerator) -> None:
+def check_world_size(accelerator: Accelerator) -> None:
     """Check that Accelerate sees all the processes that the launcher started."""
     world = os.environ.get("WORLD_SIZE", "")
     if accelerator.num_processes == 1 and world.isdigit() and int(world) > 1:

@@ -21,7 +21,7 @@ from hf_decentral.plugin.dealing import SeededBatchSampler
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
-def step_batches(
+def iterate_step_batches(
     loader: Any, steps: Iterable[int], per_step: int, first_seed: Callable[[int], int]
 ) -> Iterator[tuple[int, list[Any]]]:
     """Yield ``(step, micro-batches)`` for each of ``steps``, skipping the batches of earlier steps.

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from hf_decentral.engine import stopping
-from hf_decentral.engine.parameters import count_copies, get_params, to_local
-from hf_decentral.engine.schedule import SKETCH_WIDTH, Sketcher
+from hf_decentral.engine.parameters import count_shard_replicas, get_params, to_local
+from hf_decentral.engine.schedule import SKETCH_WIDTH, RandomProjection
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.transport.stopwatch import read_clock
 
@@ -47,7 +47,7 @@ class Meter:
 
     def stop(self, step: int) -> None:
         """Pause the clock, after waiting for pending gossip communication so that it is timed too."""
-        for handle in () if stopping.is_saving() else self._plugin.handles:
+        for handle in () if stopping.is_saving_after_signal() else self._plugin.handles:
             handle.finish()
         self.lap(step)
 
@@ -97,7 +97,7 @@ def estimate_distance(plugin: DecentralizedPlugin) -> float:
     handles = plugin.handles
     if not handles or plugin.workers == 1:
         return 0.0
-    transport, sketcher = handles[0].transport, Sketcher()
+    transport, sketcher = handles[0].transport, RandomProjection()
     sketch = torch.zeros((1, SKETCH_WIDTH), dtype=torch.float64, device=plugin.accelerator.device)
     params = (p for optimizer in plugin.handler.optimizers for p in get_params(optimizer))
     for number, p in enumerate(dict.fromkeys(params)):
@@ -106,7 +106,7 @@ def estimate_distance(plugin: DecentralizedPlugin) -> float:
                 to_local(p).flatten()[None],
                 number,
                 sketch,
-                count_copies(p, len(transport.shard_group)) ** -0.5,
+                count_shard_replicas(p, len(transport.shard_group)) ** -0.5,
             )
     squared = (sketch - transport.average_(sketch.clone())).square().sum(1, keepdim=True)
     return float(sum(transport.gather_shards(float(transport.average_(squared)))) ** 0.5)

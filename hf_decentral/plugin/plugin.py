@@ -32,20 +32,20 @@ from hf_decentral.checkpoint.progress import StepProgress
 from hf_decentral.checkpoint.state import load_state, save_state
 from hf_decentral.codecs.formats import PLAIN, QUANTIZED
 from hf_decentral.config.hosts import assign_training_hosts
-from hf_decentral.config.settings import Given, Settings
+from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import AUTO, Strategy
 from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, SyncHandler, gather_world
-from hf_decentral.engine.handshake import check_same
+from hf_decentral.engine.handler import SyncConfig, SyncHandler, gather_from_all_ranks
+from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.dealing import shard_dataset, shard_loader
-from hf_decentral.plugin.loop import collect_loop_state, step_batches
+from hf_decentral.plugin.loop import collect_loop_state, iterate_step_batches
 from hf_decentral.plugin.objects import gather_objects
-from hf_decentral.plugin.report import RunReport, log_to_trackers
+from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.topology.base import Topology
 
@@ -81,7 +81,7 @@ class DecentralizedPlugin:
         SettingsError: an unknown setting, or an invalid value.
     """
 
-    def __init__(self, topology: str | Topology | None = None, **settings: Unpack[Given]) -> None:
+    def __init__(self, topology: str | Topology | None = None, **settings: Unpack[SettingsKwargs]) -> None:
         self._topology_object = topology if isinstance(topology, Topology) else None
         self.settings: Settings = resolve_settings(
             {"topology": None if self._topology_object else topology, **settings}
@@ -128,10 +128,10 @@ class DecentralizedPlugin:
                 "All-Reduce",
                 "call attach(accelerator) right after Accelerator(...)",
             )
-        launch.check_world(accelerator)
+        launch.check_world_size(accelerator)
         self.axis = launch.get_replica_mesh(accelerator)
         self._handler, report_class = self._make_handler(accelerator)
-        if not self._handler.is_stock:
+        if not self._handler.uses_stock_all_reduce:
             launch.check_device(accelerator)
             launch.check_sharding(accelerator)
         self._check_fsdp_settings()
@@ -142,7 +142,7 @@ class DecentralizedPlugin:
 
     def _patch_accelerator(self, accelerator: Accelerator, report_class: type[RunReport]) -> None:
         shown = replace(self.settings, topology=self.topology)
-        self.report = report_class(self._handler, shown, log_to_trackers(accelerator))
+        self.report = report_class(self._handler, shown, make_tracker_logger(accelerator))
         if self.settings.auto:
             from hf_decentral.plugin.auto import TopologyChooser  # only such a run loads the planner
 
@@ -195,13 +195,13 @@ class DecentralizedPlugin:
             return
         hosts = assign_training_hosts(self.settings.hosts, dist.get_world_size())
         own = {"the topology": self.topology, "the averaging": self.averaging, "the hosts": hosts}
-        gather = gather_world if self._accelerator is None else self.handler.gather
+        gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
         calls, every = zip(*gather(("the start of training", own)), strict=True)  # tagged like the Trainer's
-        check_same("what to do next", calls)
+        check_same_on_all_workers("what to do next", calls)
         for subject in own:
-            check_same(subject, [repr(settings[subject]) for settings in every])
+            check_same_on_all_workers(subject, [repr(settings[subject]) for settings in every])
 
-    def _measure_only(self, path: str) -> None:
+    def _configure_calibration_run(self, path: str) -> None:
         """Make this run only measure the cluster and write the result to ``path``. Call before ``attach``."""
         forced: dict[str, Any] = {"topology": AUTO, "averaging": PLAIN, "order": "awc", "write_cluster": path}
         sources = dict(self.settings.sources) | dict.fromkeys(forced, "calibrate")
@@ -270,7 +270,7 @@ class DecentralizedPlugin:
         """Return whether this run can resume from a checkpoint that was saved with this topology."""
         return self.auto.accepts_topology(topology) if self.auto is not None else topology == self.topology
 
-    def restore_choice(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
+    def restore_auto_topology(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
         """Restore the topology that ``"auto"`` chose, before optimizer states are loaded. Collective.
 
         Args:
@@ -281,7 +281,7 @@ class DecentralizedPlugin:
             from hf_decentral.engine.hooks import STATE_KEY
 
             own = [prepared.optimizer for prepared in self.accelerator._optimizers]
-            self.auto.restore_choice(own, [state.get(STATE_KEY, {}) for state in optimizers], same)
+            self.auto.restore_auto_topology(own, [state.get(STATE_KEY, {}) for state in optimizers], same)
 
     @property
     def gossips(self) -> bool:
@@ -374,7 +374,7 @@ class DecentralizedPlugin:
 
     def exchanges_parameters(self, model: nn.Module) -> bool:
         """Return whether a prepared optimizer exchanges parameters of this model by gossip."""
-        return self.handler.exchanges(model)
+        return self.handler.exchanges_parameters(model)
 
     def distance(self) -> float:
         """Return the root mean square distance of the workers' weights from their mean. Collective."""
@@ -448,7 +448,7 @@ class DecentralizedPlugin:
         steps = self.steps(total, start, same)
         number = next((k for k, held in enumerate(self.accelerator._dataloaders) if held is loader), -1)
         first_seed = partial(self.progress.seeds.setdefault, number)
-        return step_batches(loader, steps, self.accelerator.gradient_accumulation_steps, first_seed)
+        return iterate_step_batches(loader, steps, self.accelerator.gradient_accumulation_steps, first_seed)
 
     def exit_if_preempted(self, save: str | os.PathLike[str] | Callable[[], object] | None = None) -> None:
         """Save and exit on all workers if one has received SIGTERM or Ctrl-C. Call it after every step.

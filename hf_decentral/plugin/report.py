@@ -29,12 +29,12 @@ from torch.nn.parameter import is_lazy
 from hf_decentral.config.settings import Settings
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.parameters import to_local
-from hf_decentral.engine.tally import Totals
+from hf_decentral.engine.tally import TrainingTotals
 from hf_decentral.log import show
 from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link
-from hf_decentral.transport.processes import get_comm_device, locate_process, number_hosts
+from hf_decentral.transport.processes import assign_host_numbers, get_comm_device, get_hostname_and_node_rank
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
@@ -60,7 +60,7 @@ class RunReport:
         self, handler: SyncHandler, settings: Settings, log: Callable[[Figures], object] | None = None
     ) -> None:
         self._handler, self._tally = weakref.ref(handler), handler.tally
-        self._settings, self._log, self._is_ddp = settings, log, handler.is_stock
+        self._settings, self._log, self._is_ddp = settings, log, handler.uses_stock_all_reduce
         self._replicas_differ = handler.replicas_differ
         self._pid, self._rank, self._round = os.getpid(), 0, 0
         self._units: list[int] = []  # of each process: its host, or its worker if there is one host
@@ -86,10 +86,10 @@ class RunReport:
         self, handler: SyncHandler, model: nn.Module, device: torch.device, sharding: str
     ) -> None:
         size = sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
-        everybody = handler.gather((locate_process(), size, uuid.uuid4().hex))
+        everybody = handler.gather((get_hostname_and_node_rank(), size, uuid.uuid4().hex))
         places = [own[0] for own in everybody]
         workers, devices = handler.config.workers, len(places) // handler.config.workers
-        hosts = list(handler.config.hosts or number_hosts(places[::devices]))
+        hosts = list(handler.config.hosts or assign_host_numbers(places[::devices]))
         self._rank = dist.get_rank() if len(places) > 1 else 0
         if self._rank == 0:
             show(self._describe_run(workers, len(places), len(set(hosts)), sharding))
@@ -171,7 +171,7 @@ class RunReport:
         everybody = {0: own} | self._read_totals_of_other_ranks()
         self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})
         missing = sorted({unit for rank, unit in enumerate(self._units) if rank not in everybody})
-        by_unit: dict[int, list[Totals]] = {}
+        by_unit: dict[int, list[TrainingTotals]] = {}
         for rank, totals in everybody.items():
             by_unit.setdefault(self._units[rank], []).append(totals)
         seconds = {unit: max(t.compute_seconds for t in totals) for unit, totals in by_unit.items()}
@@ -193,13 +193,13 @@ class RunReport:
                 *(steps[0], ", ".join(f"process {rank} took {count}" for rank, count in others.items())),
             )
 
-    def _read_totals_of_other_ranks(self) -> dict[int, Totals]:
+    def _read_totals_of_other_ranks(self) -> dict[int, TrainingTotals]:
         keys = {rank: f"{self._round}/{rank}" for rank in range(1, len(self._units))}
         deadline = time.monotonic() + _PATIENCE_SECONDS
         while not self._store.check(list(keys.values())) and time.monotonic() < deadline:
             time.sleep(0.01)
         there = {rank: key for rank, key in keys.items() if self._store.check([key])}
-        return {rank: Totals(**json.loads(self._store.get(key))) for rank, key in there.items()}
+        return {rank: TrainingTotals(**json.loads(self._store.get(key))) for rank, key in there.items()}
 
 
 @contextmanager
@@ -210,7 +210,7 @@ def _suppress_errors() -> Iterator[None]:
         logger.warning("The report of this run is incomplete (%s: %s).", type(error).__name__, error)
 
 
-def log_to_trackers(accelerator: Accelerator) -> Callable[[Figures], None]:
+def make_tracker_logger(accelerator: Accelerator) -> Callable[[Figures], None]:
     """Return a function that logs metrics to the Accelerator's trackers, without keeping it alive."""
     trackers = accelerator.trackers
 

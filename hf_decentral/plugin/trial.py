@@ -15,8 +15,8 @@ from hf_decentral.engine import Gossip, gossip
 from hf_decentral.engine.parameters import count_trained_bytes
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
-from hf_decentral.timing.calibration import Measurements, measure_cluster
-from hf_decentral.timing.codec_costs import get_trained_shapes
+from hf_decentral.timing.calibration import RawMeasurements, measure_cluster
+from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
 from hf_decentral.timing.measured import Measured
 from hf_decentral.timing.timers import StepSummary, StepTimer
 from hf_decentral.topology.base import Topology
@@ -125,7 +125,7 @@ class TimingTrial:
 
 def measure_cluster_after_trial(
     trial: TimingTrial, hosts: tuple[int, ...], methods: Sequence[str], gradients: bool = False
-) -> Measurements:
+) -> RawMeasurements:
     """Gather all workers' step times, then measure the network and compression ``methods``. Collective.
 
     Args:
@@ -141,7 +141,7 @@ def measure_cluster_after_trial(
     step = max((median(s.compute_seconds) + median(s.local_seconds) for s in timed), default=0.0)
     return measure_cluster(
         steps,
-        get_trained_shapes(params),
+        get_trainable_parameter_shapes(params),
         hosts,
         params[0].device,
         gather,
@@ -154,7 +154,7 @@ def measure_cluster_after_trial(
     )
 
 
-def describe_measured_cluster(trial: TimingTrial, measurements: Measurements) -> Measured:
+def describe_measured_cluster(trial: TimingTrial, measurements: RawMeasurements) -> Measured:
     """Convert raw step and network measurements to the cluster description that the planner reads.
 
     Raises:
@@ -168,7 +168,7 @@ def describe_measured_cluster(trial: TimingTrial, measurements: Measurements) ->
             "evaluate less often in the first steps",
         )
     model = "" if trial.model is None else type(trial.model).__name__
-    return measurements.to_measured(measurements.steps, model)
+    return measurements.build_cluster_description(measurements.steps, model)
 
 
 def _clamp(value: float, limits: tuple[float, float]) -> float:

@@ -103,7 +103,7 @@ class AcceleratorPatches:
         """Make FSDP2 shard each replica over its own devices only, inside this context. Collective."""
         accelerator = self._accelerator
         policy = accelerator.state.fsdp_plugin.mixed_precision_policy
-        if not self._handler.takes_over_fsdp(getattr(policy, "reduce_dtype", None)):
+        if not self._handler.replaces_fsdp_all_reduce(getattr(policy, "reduce_dtype", None)):
             yield
             return
         config, prepared = accelerator.parallelism_config, len(accelerator._models)
@@ -137,8 +137,8 @@ class AcceleratorPatches:
         if wraps and handler.config.workers > 1 and not is_sharded(accelerator):
             self._allow_ddp_wrapping(model)
         own = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
-        if wraps and not handler.is_stock:
-            accelerator.ddp_handler = ddp_kwargs(handler, own, model)
+        if wraps and not handler.uses_stock_all_reduce:
+            accelerator.ddp_handler = build_ddp_kwargs(handler, own, model)
         try:
             # evaluation_mode skips only DDP: device placement, autocast and compilation stay.
             prepared = self._original["prepare_model"](
@@ -148,7 +148,9 @@ class AcceleratorPatches:
             accelerator.ddp_handler = own
         if not evaluation_mode:
             self._new_models.append(prepared)
-            if not handler.is_stock and not hasattr(prepared, "no_sync"):  # loops written for DDP call it
+            if not handler.uses_stock_all_reduce and not hasattr(
+                prepared, "no_sync"
+            ):  # loops written for DDP call it
                 prepared.no_sync = nullcontext
         self._register_prepared_objects()
         return prepared
@@ -195,7 +197,7 @@ class AcceleratorPatches:
         @_disable_dynamo
         def mark_skipped(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
             handle = find_handle(optimizer)
-            if handle is not None and handle.overflowed and self._handler.in_sync(optimizer):
+            if handle is not None and handle.overflowed and self._handler.keeps_replicas_equal(optimizer):
                 prepared._accelerate_step_called = False
 
         prepared.optimizer.register_step_pre_hook(mark_skipped)
@@ -213,7 +215,7 @@ class AcceleratorPatches:
         models = find_trained_models(optimizer, self._accelerator._models)
         if models and self._handler.config.workers > 1:
             # Equal, unless a checkpoint was loaded: then all continue from the mean.
-            consensus.average_diverged(nn.ModuleList(models), self._handler.transport)
+            consensus.average_diverged_tensors(nn.ModuleList(models), self._handler.transport)
         self._register_optimizer(optimizer)
 
     def _free_memory(self, *objects: Any) -> Any:
@@ -231,7 +233,7 @@ class AcceleratorPatches:
         """
         average = self._average if average is None else average
         plain = self._accelerator.unwrap_model(model, keep_torch_compile=False) if unwrap else model
-        if not (average and self._handler.exchanges(model)):
+        if not (average and self._handler.exchanges_parameters(model)):
             return full_state_dict(plain, self._accelerator.is_local_main_process)
         with self._handler.averaged(model):
             return clone_state_dict(full_state_dict(plain, self._accelerator.is_local_main_process))
@@ -272,8 +274,8 @@ class AcceleratorPatches:
 def choose_bucket_mb(handler: SyncHandler, model: nn.Module) -> float | None:
     """Return DDP's ``bucket_cap_mb`` where the user gave none; None keeps torch's own. Collective."""
     config, between_hosts = handler.config, isinstance(handler, AllReduceHandler)
-    if handler.is_stock or (
-        not should_quantize(handler.hosts()) if between_hosts else config.averaging == "plain"
+    if handler.uses_stock_all_reduce or (
+        not should_quantize(handler.find_worker_hosts()) if between_hosts else config.averaging == "plain"
     ):
         return None
     # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
@@ -282,7 +284,7 @@ def choose_bucket_mb(handler: SyncHandler, model: nn.Module) -> float | None:
     return max(floor, min(config.bucket_mb, suggest_bucket_mb(model)))
 
 
-def ddp_kwargs(
+def build_ddp_kwargs(
     handler: SyncHandler, own: DistributedDataParallelKwargs | None, model: nn.Module
 ) -> DistributedDataParallelKwargs:
     """Return the user's DDP arguments ``own``, extended so that ``handler`` installs its comm hook."""

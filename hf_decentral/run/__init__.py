@@ -29,7 +29,7 @@ from hf_decentral.errors import no_traceback
 from hf_decentral.run.deferred import call_before_first_library_import
 from hf_decentral.run.lookup import find_module, require_file
 from hf_decentral.run.methods import Method, wrap_method
-from hf_decentral.startup import mark_running
+from hf_decentral.startup import mark_worker_redirected
 
 if TYPE_CHECKING:
     from hf_decentral.run.patches import ScriptPatches
@@ -105,7 +105,7 @@ def _apply_patches(
         with no_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
             return ScriptPatches(ScriptFlags(options, script_args, parsers))
 
-    mark_running()
+    mark_worker_redirected()
     wrap_method(argparse.ArgumentParser, "parse_known_args", record)
     wrap_method(argparse.ArgumentParser, "parse_args", _parse_leniently)
     if folder is None:

@@ -17,13 +17,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hf_decentral.checkpoint.disks import find_writers
+from hf_decentral.checkpoint.disks import find_writer_ranks
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.engine.all_reduce import comm_hook
 from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, gather_world, make_step_loop_error
-from hf_decentral.engine.handshake import check_same
+from hf_decentral.engine.handler import SyncConfig, gather_from_all_ranks, make_step_loop_error
+from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.engine.parameters import find_trained_models
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
@@ -41,7 +41,7 @@ def _warn_of_separate_disks() -> None:
     Collective.
     """
     folder, rank = Path.cwd(), dist.get_rank()
-    disks = len(find_writers(folder, rank, gather_world))
+    disks = len(find_writer_ranks(folder, rank, gather_from_all_ranks))
     # A read-only folder looks separate to every process, and holds no checkpoint.
     if disks > 1 and rank == 0 and os.access(folder, os.W_OK):
         warn_once(
@@ -93,7 +93,7 @@ class DDPPatches:
             call.arguments["bucket_cap_mb"] = choose_bucket_mb(handler, call.arguments["module"])
         original(*call.args, **call.kwargs)
         report.start(model, model.device)
-        if not handler.is_stock:
+        if not handler.uses_stock_all_reduce:
             slot = _ReplaceableCommHook()
             model.register_comm_hook(slot, comm_hook)
             self._slots[model] = slot
@@ -117,7 +117,9 @@ class DDPPatches:
                 "hf_decentral.decentralize(optimizer)",
             )
         hosts = assign_training_hosts(run.hosts, workers)
-        check_same("the averaging and hosts", gather_world(f"{run.averaging}, {hosts}"))
+        check_same_on_all_workers(
+            "the averaging and hosts", gather_from_all_ranks(f"{run.averaging}, {hosts}")
+        )
         _warn_of_separate_disks()
         handler = AllReduceHandler(SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb))
         return handler, RunReport(handler, run)

@@ -194,7 +194,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         if (
             self._quiet_reads
             or not self._needs_averaging
-            or all(map(self.handler.in_sync, self.handler.optimizers))
+            or all(map(self.handler.keeps_replicas_equal, self.handler.optimizers))
         ):
             return
         if self.exchanges_parameters(module):
@@ -251,7 +251,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             self._saved_at = self._step
             self._average_weight_copies()
             return save(*args, **kwargs)
-        if not all(map(self.handler.in_sync, self.handler.optimizers)):
+        if not all(map(self.handler.keeps_replicas_equal, self.handler.optimizers)):
             warn_once(
                 "Not all workers joined save_state(), so the checkpoint holds one worker's weights and "
                 "optimizer state, on that worker's disk only. Call it on all workers to resume exactly."

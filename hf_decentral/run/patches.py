@@ -136,7 +136,7 @@ class ScriptPatches:
         if run.lighthouse:
             raise make_step_loop_error()
         if not plugin.gossips and plugin.averaging == PLAIN:
-            launch.check_world(accelerator)
+            launch.check_world_size(accelerator)
             plugin.check_agreement()
             accelerator.register_load_state_pre_hook(_refuse_plugin_checkpoint)
             PlainLoop(accelerator, run)

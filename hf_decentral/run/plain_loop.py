@@ -20,15 +20,15 @@ from hf_decentral.checkpoint.directory import (
     ACCELERATE_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.checkpoint.disks import announce_disks, find_writers
+from hf_decentral.checkpoint.disks import find_writer_ranks, warn_if_disks_not_shared
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Settings
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig
-from hf_decentral.engine.handshake import check_same
+from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
-from hf_decentral.plugin.report import RunReport, log_to_trackers
+from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.run.loop import GRACE_SECONDS
 from hf_decentral.run.rendezvous import CallRendezvous, get_call_site_id
 
@@ -49,7 +49,7 @@ class PlainLoop:
         self._handler = AllReduceHandler(
             SyncConfig(processes, hosts=hosts, comm_timeout=settings.comm_timeout)
         )
-        self._report = RunReport(self._handler, settings, log_to_trackers(accelerator))
+        self._report = RunReport(self._handler, settings, make_tracker_logger(accelerator))
         self._unsharded = not launch.is_sharded(accelerator)
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
         if processes > 1 and self._unsharded:
@@ -122,13 +122,15 @@ class PlainLoop:
         folder = (
             CheckpointDir(project.project_dir, ACCELERATE_PREFIX).folder if automatic else Path(output_dir)
         )
-        writers = find_writers(folder, accelerator.process_index, self._handler.gather)
+        writers = find_writer_ranks(folder, accelerator.process_index, self._handler.gather)
         self._handler.gather(None)  # the markers are gone before Accelerate lists the folder
         if accelerator.is_main_process:
-            announce_disks(str(folder if automatic else folder.parent), len(writers))
+            warn_if_disks_not_shared(str(folder if automatic else folder.parent), len(writers))
         elif automatic and project.total_limit is not None and accelerator.process_index in writers:
             # Accelerate deletes on the first host only.
-            CheckpointDir(project.project_dir, ACCELERATE_PREFIX).make_room(project.total_limit)
+            CheckpointDir(project.project_dir, ACCELERATE_PREFIX).delete_oldest_to_make_room(
+                project.total_limit
+            )
         given, project.save_on_each_node = project.save_on_each_node, accelerator.process_index in writers
         try:
             return save(output_dir, *args, **kwargs)
@@ -142,4 +144,4 @@ class PlainLoop:
             numbered_name = (
                 name if re.fullmatch(r"(checkpoint|step|epoch)[-_]?\d+", name) else "another folder"
             )
-            check_same("the checkpoint to load", self._handler.gather(numbered_name))
+            check_same_on_all_workers("the checkpoint to load", self._handler.gather(numbered_name))

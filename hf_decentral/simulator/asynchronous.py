@@ -12,7 +12,7 @@ from torch import Tensor
 
 from hf_decentral.errors import out_of_range
 from hf_decentral.simulator import footprint, per_worker, shards
-from hf_decentral.simulator.event_rules import AsyncMessagingAlgorithm, ParameterServer, parse_rule
+from hf_decentral.simulator.event_rules import AsyncMessagingAlgorithm, ParameterServer, parse_async_rule
 from hf_decentral.simulator.gradients import WorkerGradientComputer, stack_parameters
 from hf_decentral.simulator.lockstep import (
     average_finite_losses,
@@ -22,7 +22,12 @@ from hf_decentral.simulator.lockstep import (
 )
 from hf_decentral.simulator.members import Members, find_neighbours
 from hf_decentral.simulator.pairs import Pairs, Replicas
-from hf_decentral.simulator.results import Setup, compute_consensus_distance, evaluate, make_optimizer_factory
+from hf_decentral.simulator.results import (
+    SimulationSettings,
+    compute_consensus_distance,
+    evaluate,
+    make_optimizer_factory,
+)
 from hf_decentral.timing import Cluster
 from hf_decentral.topology.base import Topology
 
@@ -30,7 +35,7 @@ DEFAULT_CLUSTER = Cluster("gaussian(1, 0.1)")
 """The compute times used if no cluster is given."""
 
 
-def _build_neighbour_topology(setup: Setup) -> Topology:
+def _build_neighbour_topology(setup: SimulationSettings) -> Topology:
     """Return the topology that defines each worker's neighbours, ignoring the algorithm's communication
     period.
 
@@ -54,13 +59,15 @@ class Asynchronous:
     whichever finish first.
     """
 
-    def __init__(self, setup: Setup, chunk: int | None = None, cluster: Cluster | None = None) -> None:
+    def __init__(
+        self, setup: SimulationSettings, chunk: int | None = None, cluster: Cluster | None = None
+    ) -> None:
         self.setup = setup
         problem, workers, optimizer = setup.problem, setup.workers, make_optimizer_factory(setup.algorithm)
         arguments = make_decentralize_arguments(setup)
         self.topology = arguments["topology"]
         averaging = arguments["averaging"]
-        rule, settings = (None, ()) if averaging == "plain" else parse_rule(averaging)
+        rule, settings = (None, ()) if averaging == "plain" else parse_async_rule(averaging)
         graph = _build_neighbour_topology(setup) if rule else self.topology
         footprint.check_memory(
             problem.model, optimizer, build_gossip_plan({**arguments, "averaging": "plain"})

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 import numpy as np
 
 from hf_decentral.errors import out_of_range
-from hf_decentral.simulator.results import Setup
+from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.timing.cluster import Cluster, Vector
 
 
@@ -22,13 +22,15 @@ class DeadlineCluster(Cluster):
         """Return each worker's compute time, at most the deadline."""
         return np.minimum(super().seconds(workers, step, seed), self.deadline)
 
-    def count_finished_samples(self, setup: Setup, step: int) -> list[int]:
+    def count_finished_samples(self, setup: SimulationSettings, step: int) -> list[int]:
         """Return how many samples of its batch each worker finishes before the deadline."""
         shares = np.minimum(1, self.deadline / super().seconds(setup.workers, step, setup.seed))
         return [int(share * setup.batch + 1e-9) for share in shares]  # 0.1 / 0.3 of 3 samples is one
 
 
-def with_deadline(cluster: Cluster | None, deadline: float | None, setup: Setup) -> Cluster | None:
+def apply_compute_deadline(
+    cluster: Cluster | None, deadline: float | None, setup: SimulationSettings
+) -> Cluster | None:
     """Return the cluster with each step's compute time capped at ``deadline``, or at the algorithm's default
     deadline if it has one.
 

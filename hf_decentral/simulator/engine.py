@@ -18,11 +18,11 @@ from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import problems
 from hf_decentral.simulator.asynchronous import Asynchronous
 from hf_decentral.simulator.base import Problem, describe_object_stably, hash_tensors
-from hf_decentral.simulator.deadline import with_deadline
+from hf_decentral.simulator.deadline import apply_compute_deadline
 from hf_decentral.simulator.diagnostics import measure_diagnostics
 from hf_decentral.simulator.lockstep import Simulation
 from hf_decentral.simulator.members import Members
-from hf_decentral.simulator.results import Point, Run, Setup
+from hf_decentral.simulator.results import Point, Run, SimulationSettings
 from hf_decentral.simulator.save import SimulationCheckpoint, defer_interrupt
 from hf_decentral.timing import Cluster
 from hf_decentral.topology.base import Topology
@@ -93,12 +93,16 @@ def simulate(
     algorithm = _build_algorithm(algorithm, changes)
     members = _build_membership_schedule(deaths, joins, workers, steps, algorithm)
     hosts, skip = None if cluster is None else cluster.hosts, nan == "skip"
-    setup = Setup(problem, algorithm, topology, workers, size, seed, skew, skip, hosts, members, diagnostics)
-    return _run_simulation(setup, with_deadline(cluster, deadline, setup), steps, every, progress, save)
+    setup = SimulationSettings(
+        problem, algorithm, topology, workers, size, seed, skew, skip, hosts, members, diagnostics
+    )
+    return _run_simulation(
+        setup, apply_compute_deadline(cluster, deadline, setup), steps, every, progress, save
+    )
 
 
 def _run_simulation(
-    setup: Setup,
+    setup: SimulationSettings,
     cluster: Cluster | None,
     steps: int,
     record: int,
@@ -213,7 +217,9 @@ def _build_algorithm(given: str | Algorithm, changes: AlgorithmOverrides) -> Alg
         if algorithm.alone:
             raise out_of_range("delay", delay, f"none: {algorithm} has no global step", "omit it")
         algorithm = replace(algorithm, delay=delay)
-    algorithm = algorithm.every(changes.get("period")).using(changes.get("order"), changes.get("averaging"))
+    algorithm = algorithm.with_period(changes.get("period")).with_settings(
+        changes.get("order"), changes.get("averaging")
+    )
     lr = changes.get("lr")
     return algorithm if lr is None else replace(algorithm, lr=lr)
 
@@ -243,7 +249,9 @@ def _build_membership_schedule(
     return members
 
 
-def _describe_run(setup: Setup, steps: int, record: int, cluster: Cluster | None) -> dict[str, Any]:
+def _describe_run(
+    setup: SimulationSettings, steps: int, record: int, cluster: Cluster | None
+) -> dict[str, Any]:
     """Return all settings that affect a run's result, to check that a checkpoint belongs to the same run."""
     problem, algorithm, topology = setup.problem, setup.algorithm, setup.topology
     return {

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import out_of_range
-from hf_decentral.names import Call, Row, Table, parse
+from hf_decentral.names import NameTable, ParsedCall, Row, parse_call
 from hf_decentral.simulator.pairs import NO_PARTNER, Pairs, Replicas
 from hf_decentral.timing.links import Links
 from hf_decentral.topology.base import Topology
@@ -313,7 +313,7 @@ class DecayingLRParameterServer(ParameterServer):
         return float(1 / math.prod(factors))
 
 
-TABLE = Table(
+TABLE = NameTable(
     "event rule",
     {
         "swarm": Row(SwarmSGD, "swarm, without arguments"),
@@ -333,14 +333,14 @@ TABLE = Table(
 )
 
 
-def parse_rule(text: str) -> tuple[Row, tuple[Any, ...]]:
+def parse_async_rule(text: str) -> tuple[Row, tuple[Any, ...]]:
     """Parse the name of an asynchronous algorithm, such as ``"server(4)"``; return its registry entry and its
     arguments, with defaults filled in.
     """
     row = TABLE[text.partition("(")[0].strip()]
     error = out_of_range("averaging", text, row.summary, "correct the arguments, or leave them out")
     try:
-        given = [a.name if isinstance(a, Call) else a for a in parse(text).arguments or ()]
+        given = [a.name if isinstance(a, ParsedCall) else a for a in parse_call(text).arguments or ()]
     except ValueError:
         raise error from None
     if len(given) > len(row.defaults) or not all(map(_is_valid_argument, given, row.defaults)):

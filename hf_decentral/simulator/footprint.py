@@ -78,7 +78,7 @@ def _estimate_averaging_memory(plan: Plan) -> float:
     if plan.method.prepare is not None:
         state = State()
         x = torch.zeros(1, _PROBE_ELEMENTS)
-        plan.method.prepare(x, plan.topology.repeated() or (), [(0, (_PROBE_ELEMENTS,))], state)
+        plan.method.prepare(x, plan.topology.list_repeating_rounds() or (), [(0, (_PROBE_ELEMENTS,))], state)
         multiple += _SCRATCH_MULTIPLE + _count_tensor_bytes(dict(state)) / x.nbytes
     return multiple
 

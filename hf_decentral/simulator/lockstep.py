@@ -16,7 +16,12 @@ from hf_decentral.simulator import footprint, per_worker, shards
 from hf_decentral.simulator.deadline import DeadlineCluster
 from hf_decentral.simulator.gradients import WorkerGradientComputer, stack_parameters
 from hf_decentral.simulator.members import Members, find_donors, find_neighbours
-from hf_decentral.simulator.results import Setup, compute_consensus_distance, evaluate, make_optimizer_factory
+from hf_decentral.simulator.results import (
+    SimulationSettings,
+    compute_consensus_distance,
+    evaluate,
+    make_optimizer_factory,
+)
 from hf_decentral.timing import Clock, Cluster
 from hf_decentral.timing.clock import RoundTraffic
 from hf_decentral.transport import Memory, Pending, Send
@@ -84,7 +89,9 @@ class ByteCountingTransport(Memory):
 class Simulation:
     """A simulated synchronous run of all workers, advanced one step at a time."""
 
-    def __init__(self, setup: Setup, chunk: int | None = None, cluster: Cluster | None = None) -> None:
+    def __init__(
+        self, setup: SimulationSettings, chunk: int | None = None, cluster: Cluster | None = None
+    ) -> None:
         self.setup, self._cluster = setup, cluster
         problem, optimizer = setup.problem, make_optimizer_factory(setup.algorithm)
         arguments = make_decentralize_arguments(setup)
@@ -232,7 +239,7 @@ class Simulation:
             self._clock.load_state_dict(state["clock"])
 
 
-def make_decentralize_arguments(setup: Setup) -> dict[str, Any]:
+def make_decentralize_arguments(setup: SimulationSettings) -> dict[str, Any]:
     """Return the arguments of ``decentralize()`` for a run, with the topology built."""
     algorithm, topology = setup.algorithm, setup.topology
     if isinstance(topology, str):

@@ -23,7 +23,7 @@ def find_neighbours(topology: Topology) -> tuple[tuple[int, ...], ...]:
     If the rounds never repeat, only the first 64 are examined.
     """
     near: list[set[int]] = [set() for _ in range(topology.workers)]
-    for round in topology.repeated() or topology.rounds():
+    for round in topology.list_repeating_rounds() or topology.rounds():
         for i in range(round.workers):
             for j in round.senders(i):
                 near[i].add(j)

@@ -168,7 +168,7 @@ def _build_figure(
     skews = list(dict.fromkeys(curve.group.skew for curve in curves))
     worker_counts = list(dict.fromkeys(curve.group.workers for curve in curves))
     common = find_common_topology([curve.group for curve in curves])
-    figure = pictures.figure(6 * len(skews), 3.4 * len(worker_counts) + 0.8)
+    figure = pictures.create_figure(6 * len(skews), 3.4 * len(worker_counts) + 0.8)
     panels = figure.subplots(len(worker_counts), len(skews), squeeze=False, sharex=True, sharey=True)
     for curve in curves:
         axes = panels[worker_counts.index(curve.group.workers)][skews.index(curve.group.skew)]
@@ -185,7 +185,7 @@ def _build_figure(
         axes.set_xlabel(x_axis.label)
     _set_axis_scales(panels[0][0], curves, x_axis, y_axis)
     for axes in panels.flat:
-        pictures.label_ends(axes, [line for line in axes.lines if line.get_color() != pictures.GREY], 8)
+        pictures.label_line_ends(axes, [line for line in axes.lines if line.get_color() != pictures.GREY], 8)
     title += f", {common}" if common else ""
     if (seeds := curves[0].seeds) > 1:
         title += f"\nline: median of {seeds} seeds, band: all of them"

@@ -6,12 +6,12 @@ import inspect
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import Row, Table
+from hf_decentral.names import NameTable, Row
 
 if TYPE_CHECKING:
     from hf_decentral.simulator.base import Problem
 
-TABLE = Table(
+TABLE = NameTable(
     "problem",
     {
         "bilinear": Row(".simulator.games.build_bilinear_game", "a min-max game with a known equilibrium"),

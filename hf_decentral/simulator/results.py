@@ -27,7 +27,7 @@ _DISTANCE_CHUNK_SIZE = 1 << 14
 
 
 @dataclass(frozen=True)
-class Setup:
+class SimulationSettings:
     """The settings of a simulated run: problem, algorithm, topology, workers, batch size, seed and data
     split.
     """

@@ -68,7 +68,7 @@ def list_combinations(settings: SweepSettings) -> list[SweepCombination]:
     ):
         algorithm = algorithms.build(name)
         # If the algorithm accepts no period, the run itself reports that.
-        rounds = replace(algorithm, period=settings.period or algorithm.period).rounds(topology)
+        rounds = replace(algorithm, period=settings.period or algorithm.period).format_topology(topology)
         own = topology if algorithm.takes_any_topology else rounds
         planned[SweepCombination(name, own, workers, skew, settings.get_lr(name), seed)] = None
     return list(planned)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from hf_decentral import topology
 from hf_decentral.config.flag_values import (
     check_averaging,
-    check_minimums,
+    check_flag_minimums,
     check_name,
     parse_list,
     parse_names,
@@ -24,7 +24,7 @@ from hf_decentral.config.flag_values import (
 )
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
-from hf_decentral.names import split
+from hf_decentral.names import split_outside_parentheses
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import problems
 from hf_decentral.topology.report import ignores_hosts
@@ -123,15 +123,15 @@ class SweepSettings:
 
         Names are checked first, which needs no import of torch.
         """
-        check_minimums(self, steps=1, dim=1, batch_size=1, period=1, record=1, delay=0)
+        check_flag_minimums(self, steps=1, dim=1, batch_size=1, period=1, record=1, delay=0)
         check_name("problem", self.problem, problems.names())
         check_name("order", self.order, ORDERS)
         check_name("NaN policy", self.nan, NAN)
         rule = (self.averaging or "").partition("(")[0].strip() in list_async_rule_names()
         if rule:
-            from hf_decentral.simulator.event_rules import parse_rule
+            from hf_decentral.simulator.event_rules import parse_async_rule
 
-            parse_rule(str(self.averaging))
+            parse_async_rule(str(self.averaging))
         else:
             check_averaging(self.averaging)
         self.get_flag_value_for_algorithm("deadline", self.algorithm_names[0])
@@ -267,7 +267,7 @@ class SweepSettings:
         text = getattr(self, flag)
         numbers: dict[str, float] = {}
         expected, advice = "numbers above 0", "write for example 0.1 or dpsgd=0.1,dadam=0.003"
-        for part in split(text or ""):
+        for part in split_outside_parentheses(text or ""):
             name, _, number = part.rpartition("=")
             if name and name not in self.algorithm_names:
                 raise unknown_name(f"algorithm in --{flag}", name, self.algorithm_names)

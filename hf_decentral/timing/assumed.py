@@ -74,7 +74,7 @@ def assume_cluster(figures: Figures, model: str = "") -> Measured:
     )
     cv = 0.05 if figures.step_cv is None else figures.step_cv
     cluster = Cluster(
-        compute=format_lognormal(figures.step_seconds - local, cv),
+        compute=format_lognormal_spec(figures.step_seconds - local, cv),
         slow=dict(figures.slow or {}),
         link=figures.link or "none",
         latency=_LATENCY if figures.latency is None else figures.latency,
@@ -123,7 +123,7 @@ def override_figures(
     return _widen_uncertainty(replace(other, cluster=replace(cluster, **changes)), uncertain), notes
 
 
-def format_lognormal(mean: float, cv: float) -> str:
+def format_lognormal_spec(mean: float, cv: float) -> str:
     """Return text such as ``"lognormal(0.1, 0.3)"`` for durations with this mean (seconds) and coefficient of
     variation.
     """
@@ -166,7 +166,7 @@ def _override_step_time(measured: Measured, figures: Figures) -> Measured:
         mean = step - local
         measured = replace(measured, work=replace(work, local_seconds=local))
     cv = figures.step_cv
-    text = law.scaled(mean / law.mean).text if cv is None else format_lognormal(mean, cv)
+    text = law.scaled(mean / law.mean).text if cv is None else format_lognormal_spec(mean, cv)
     return replace(measured, cluster=replace(measured.cluster, compute=text))
 
 

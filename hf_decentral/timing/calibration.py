@@ -17,7 +17,7 @@ from hf_decentral.timing.timers import StepSummary
 
 
 @dataclass(frozen=True)
-class Measurements:
+class RawMeasurements:
     """The raw step times, codec costs and link measurements of all workers."""
 
     steps: Sequence[StepSummary]  # by worker
@@ -26,7 +26,7 @@ class Measurements:
     shapes: Shapes  # of the trained parameters
     about: dict[str, Any] = field(default_factory=dict)  # extra information for the cluster file
 
-    def to_measured(self, steps: Sequence[StepSummary], model: str = "") -> Measured:
+    def build_cluster_description(self, steps: Sequence[StepSummary], model: str = "") -> Measured:
         """Build the planner's cluster description from these measurements and the step times ``steps``.
 
         Codec costs are scaled to the size of the model that ``steps`` timed.
@@ -51,7 +51,7 @@ def measure_cluster(
     gradients: bool = True,
     max_codec_bytes: int | None = None,
     progress: Progress = lambda what: None,
-) -> Measurements:
+) -> RawMeasurements:
     """Measure the speed of the network links and of the compression codecs on every worker. Collective.
 
     Args:
@@ -79,4 +79,4 @@ def measure_cluster(
         quantizers = measure_quantizer_costs(shapes, len(hosts), device, codec_seconds, barrier, dtype)
         costs = replace(costs, gradient_codings=quantizers)
     progress("codecs")
-    return Measurements(steps, gather(costs), probed, shapes)
+    return RawMeasurements(steps, gather(costs), probed, shapes)

@@ -12,9 +12,9 @@ import torch
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import Local, State
-from hf_decentral.codecs.formats import FORMATS, GRADIENT_ONLY, PLAIN, QUANTIZED, for_gossip
+from hf_decentral.codecs.formats import FORMATS, GRADIENT_ONLY, PLAIN, QUANTIZED, get_gossip_format
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.engine.bucket import Buckets, Transfer
+from hf_decentral.engine.bucket import Buckets, BucketTransfer
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.timing.assumed import STEP_PASSES
@@ -24,7 +24,7 @@ from hf_decentral.timing.units import DTYPES
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.static import complete
-from hf_decentral.topology.traffic import count_mean_sent
+from hf_decentral.topology.traffic import count_mean_copies_sent
 from hf_decentral.transport import Memory, Pending, Send
 
 TOPOLOGIES = (
@@ -103,7 +103,8 @@ def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> PayloadSta
     before = float((x[0] - x[1]).double().norm())
     bucket.copy_from_params()
     bucket.apply(
-        Transfer(method(bucket.x, topology(0), state), bucket.x, transport, 0, 0, method.background), state
+        BucketTransfer(method(bucket.x, topology(0), state), bucket.x, transport, 0, 0, method.background),
+        state,
     )
     after = float((x[0] - x[1]).double().norm())
     return PayloadStats(
@@ -152,7 +153,7 @@ def estimate_quantizer_cost(measured: Measured, fmt: str) -> CompressionCost:
     )
     if known := work.gradient_codings.get(fmt) or work.codings.get(fmt):
         return replace(known, payload=share)
-    if known := work.codings.get(for_gossip(fmt)):
+    if known := work.codings.get(get_gossip_format(fmt)):
         return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)
     return CompressionCost(share, *FORMATS[fmt].passes).scaled(work.local_seconds / STEP_PASSES)
 
@@ -309,4 +310,6 @@ def is_worth_compressing(topology: Topology, measured: Measured, averaging: str)
     cost = estimate_averaging_cost(measured, averaging)
     if cost is None:
         return False
-    return cost.payload * count_mean_sent(topology, active, coded=True) < count_mean_sent(topology, active)
+    return cost.payload * count_mean_copies_sent(topology, active, coded=True) < count_mean_copies_sent(
+        topology, active
+    )

@@ -126,7 +126,7 @@ class Clock:
                 if sent.round.workers != self.workers:
                     advice = "take the rounds of a topology for the workers of this clock"
                     raise out_of_range("round.workers", sent.round.workers, f"{self.workers}", advice)
-            costs = [(self.links.round_costs(sent.round, sent.coded), sent.bytes) for sent in phase]
+            costs = [(self.links.get_round_costs(sent.round, sent.coded), sent.bytes) for sent in phase]
             transfers.append([(cost, size / cost.copies) for cost, size in costs if cost.copies])
         return Exchange(transfers) if any(transfers) else None
 

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hf_decentral.errors import SettingsError, out_of_range
-from hf_decentral.names import Table
+from hf_decentral.names import NameTable
 from hf_decentral.timing.units import bits_per_second
 from hf_decentral.topology.base import Hosts
 
@@ -76,7 +76,7 @@ class _DistributionFamily(NamedTuple):
     mean: Callable[[Numbers], float]
 
 
-_FAMILIES = Table(
+_FAMILIES = NameTable(
     "distribution of compute times",
     {
         "constant": _DistributionFamily(

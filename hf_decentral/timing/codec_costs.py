@@ -19,7 +19,7 @@ from hf_decentral.codecs.quantizer import make_quantizer
 from hf_decentral.codecs.tiles import Chunk, choose_chunk_size, split_into_chunks
 from hf_decentral.rounds import Round
 from hf_decentral.timing.measured import CompressionCost, Shapes
-from hf_decentral.transport.combine import Combiner, sum_decoded
+from hf_decentral.transport.combine import WeightedSumCalculator, sum_decoded_messages
 from hf_decentral.transport.stopwatch import read_clock
 from hf_decentral.transport.wire import Send
 
@@ -87,7 +87,7 @@ def measure_codec_costs(
 
 def _make_averaging_workload(x: Tensor) -> Workload:
     """Return a function that averages the tensor ``x`` with a copy of it, and returns the seconds taken."""
-    arrived, combine = x.clone(), Combiner()
+    arrived, combine = x.clone(), WeightedSumCalculator()
 
     def run(now: Callable[[], float]) -> tuple[float, ...]:
         began = now()
@@ -129,7 +129,7 @@ def _simulate_neighbour_reply(request: Send) -> Tensor:
     if request.codec is None or request.into is None:
         return request.payload
     payload = request.payload[0]
-    sum_decoded([payload, payload], [0.5, 0.5], request.codec, request.into[0])
+    sum_decoded_messages([payload, payload], [0.5, 0.5], request.codec, request.into[0])
     return request.into
 
 
@@ -148,7 +148,7 @@ def time_workloads(workloads: Sequence[Workload], seconds: float, device: torch.
     return [median(times) for times in zip(*took, strict=True)]
 
 
-def get_trained_shapes(parameters: Iterable[torch.Tensor]) -> Shapes:
+def get_trainable_parameter_shapes(parameters: Iterable[torch.Tensor]) -> Shapes:
     """Return the shapes of the trained parameters."""
     return tuple(tuple(p.shape) for p in parameters if p.requires_grad)
 

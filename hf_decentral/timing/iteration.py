@@ -91,7 +91,7 @@ class StepSimulation:
         self._buckets = plan_ddp_buckets(work, method.bucket_bytes)
         if method.owned:
             self._buckets = split_buckets(self._buckets, method.bucket_bytes / work.parameter_bytes)
-        self._all_reduce = self._clock.links.all_reduce_costs() if method.topology is None else None
+        self._all_reduce = self._clock.links.estimate_all_reduce_costs() if method.topology is None else None
         if method.owned and method.coding is not None:
             self._all_reduce = estimate_quantized_all_reduce_costs(cluster, workers, method.coding.payload)
         self.sent_bytes = 0.0
@@ -171,7 +171,9 @@ class StepSimulation:
         if self._method.topology is None:
             return self._all_reduce
         round = self._method.topology(step)
-        return None if round.idle else self._clock.links.round_costs(round, self._method.coding is not None)
+        return (
+            None if round.idle else self._clock.links.get_round_costs(round, self._method.coding is not None)
+        )
 
 
 def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: float) -> RoundCosts:
@@ -189,8 +191,8 @@ def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: f
     sizes = np.unique(range(workers) if cluster.hosts is None else cluster.hosts, return_counts=True)[1]
     inside = int(sizes[0]) if len(set(sizes)) == 1 else 1
     alone = min(1.0, inside * cluster.alone)  # as many workers use the link at once
-    between = Links(replace(cluster, hosts=None, alone=alone), workers // inside).all_reduce_costs()
-    exact = Links(replace(cluster, hosts=(0,) * inside), inside).all_reduce_costs()
+    between = Links(replace(cluster, hosts=None, alone=alone), workers // inside).estimate_all_reduce_costs()
+    exact = Links(replace(cluster, hosts=(0,) * inside), inside).estimate_all_reduce_costs()
     crossing = sizes.max() / inside  # workers that share a host's link, each with its whole payload
     direct = 2 * cluster.latency if workers > inside else 0.0  # to the owner and back, not around a ring
     seconds = CollectiveCosts(
@@ -231,7 +233,9 @@ def split_buckets(buckets: Sequence[tuple[float, float]], share: float) -> list[
     return chunks
 
 
-def simulate_timing(measured: Measured, method: Method, steps: int = 96, seed: int = 0) -> StepTimeBreakdown:
+def simulate_step_breakdown(
+    measured: Measured, method: Method, steps: int = 96, seed: int = 0
+) -> StepTimeBreakdown:
     """Simulate a run, and return its mean step time split into compute, communication and stragglers.
 
     The first third of the steps is a warm-up, in which delays have not yet reached all workers.
@@ -262,7 +266,7 @@ def simulate_step_time(
 ) -> tuple[float, float]:
     """Simulate a run, and return its mean step time and the bytes that a worker sends per step.
 
-    This is cheaper than :func:`simulate_timing`, which also splits the time by cause.
+    This is cheaper than :func:`simulate_step_breakdown`, which also splits the time by cause.
     """
     iteration = StepSimulation(measured.cluster, measured.work, method, measured.workers, seed)
     period = method.topology.period if method.topology is not None else 1

@@ -23,8 +23,8 @@ from hf_decentral.rounds import Round
 from hf_decentral.timing.cluster import Cluster, Vector
 from hf_decentral.timing.units import bits_per_second
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import Shards, find_sharded_rounds
-from hf_decentral.topology.traffic import count_sent
+from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
+from hf_decentral.topology.traffic import count_model_copies_sent
 
 Indices = NDArray[np.int64]
 RingAndTree = tuple[tuple[float, float], tuple[float, float]]
@@ -122,7 +122,7 @@ class Links:
             return self._cluster.inside_latency + payload_bytes * self._inside
         return self._cluster.latency + payload_bytes * self._between / self._cluster.alone
 
-    def round_costs(self, round: Round, encoded: bool = False) -> RoundCosts:
+    def get_round_costs(self, round: Round, encoded: bool = False) -> RoundCosts:
         """Return the traffic, latencies and per-byte times of the transfers in one round of a topology.
 
         Args:
@@ -138,7 +138,7 @@ class Links:
             self._known[key] = round, self._compute_round_costs(round, encoded, shards)
         return self._known[key][1]
 
-    def all_reduce_costs(self) -> RoundCosts:
+    def estimate_all_reduce_costs(self) -> RoundCosts:
         """Return the traffic, latency and per-byte time of one all-reduce over all workers."""
         ranks = range(len(self._host))
         copies = np.full(len(ranks), 2 * (len(ranks) - 1) / len(ranks))
@@ -147,7 +147,9 @@ class Links:
             copies, messages, _build_collective_costs([(ranks, self._estimate_ring_and_tree_costs(ranks))])
         )
 
-    def _compute_round_costs(self, round: Round, encoded: bool, shards: Mapping[int, Shards]) -> RoundCosts:
+    def _compute_round_costs(
+        self, round: Round, encoded: bool, shards: Mapping[int, ShardAssignment]
+    ) -> RoundCosts:
         whole = [
             group
             for group in (() if encoded else round.groups or ())
@@ -163,7 +165,7 @@ class Links:
             for part in pairs.values()
         ]
         return RoundCosts(
-            np.array(count_sent(round, encoded, shards)),
+            np.array(count_model_copies_sent(round, encoded, shards)),
             self._build_message_costs(rows),
             _build_collective_costs(collectives),
         )
@@ -225,7 +227,7 @@ class Links:
         ring = phases * max(latencies, default=0.0), phases * bytes_alone / len(group)
         return ring, (2 * (chain * c.inside_latency + levels * c.latency), 2 * bytes_alone)
 
-    def _estimate_sharded_exchange_costs(self, shards: Shards) -> tuple[float, float]:
+    def _estimate_sharded_exchange_costs(self, shards: ShardAssignment) -> tuple[float, float]:
         """Return the latency and seconds per byte of averaging in which each worker of a host sends only one
         shard to the other host.
 

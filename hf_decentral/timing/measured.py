@@ -129,7 +129,7 @@ def estimate_all_reduce_slowdown(cluster: Cluster, workers: int, timings: Sequen
     Args:
         cluster: the links, with ``collective=1``.
     """
-    groups = Links(cluster, workers).all_reduce_costs().groups
+    groups = Links(cluster, workers).estimate_all_reduce_costs().groups
     ratios, heavy = [], []
     for row in timings:
         way = int(np.argmin(groups.latency[0] + row.bytes * groups.per_byte[0]))  # ring or tree
@@ -264,10 +264,10 @@ class Measured:
 
 def write_cluster_file(path: Path, measured: Measured) -> None:
     """Write a cluster description as JSON."""
-    write_json(path, to_file_content(measured))
+    write_json(path, serialize_cluster(measured))
 
 
-def to_file_content(measured: Measured) -> dict[str, Any]:
+def serialize_cluster(measured: Measured) -> dict[str, Any]:
     """Return the content of a cluster file as a dict, including its version."""
     return {"version": VERSION, **asdict(measured)}
 

@@ -37,12 +37,12 @@ def describe_cluster(measured: Measured) -> str:
 
 def select_rows_to_print(plan: PlanResult) -> list[Prediction]:
     """Select the predictions to print: the recommendation, All-Reduce, and each other topology's best."""
-    from hf_decentral.timing.planning import pick_best
+    from hf_decentral.timing.planning import pick_best_prediction
 
     always = [(plan.recommendation.topology, plan.recommendation.codec), ("allreduce", "plain")]
     others = [row for row in plan.rows if (row.topology, row.codec) not in always]
     names = dict.fromkeys(row.topology for row in others)
-    first = [pick_best([row for row in others if row.topology == name]) for name in names]
+    first = [pick_best_prediction([row for row in others if row.topology == name]) for name in names]
     first.sort(key=lambda row: (row.topology != "allreduce", bool(row.mark)))
     rows = [row for row in plan.rows if (row.topology, row.codec) in always]
     return sorted((rows + first)[:MAX_ROWS], key=lambda row: row.same_loss_seconds)
@@ -112,7 +112,7 @@ def plot_scaling(measured: Measured, points: Sequence[ScalingPoint], path: Path)
     """
     from hf_decentral.timing.planning import format_method_name
 
-    figure = pictures.figure(10, 4.5)
+    figure = pictures.create_figure(10, 4.5)
     left, right = figure.subplots(1, 2)
     labels = {
         f"{point.topology}+{point.codec}".removesuffix("+plain"): format_method_name(point)
@@ -133,6 +133,6 @@ def plot_scaling(measured: Measured, points: Sequence[ScalingPoint], path: Path)
         axes.grid(alpha=0.3)
     left.yaxis.set_major_formatter("{x:,.0f}")
     left.yaxis.set_minor_formatter("{x:,.0f}")
-    pictures.label_ends(right, right.lines, 8)
+    pictures.label_line_ends(right, right.lines, 8)
     figure.suptitle(describe_cluster(measured), fontsize=9)
     pictures.save(figure, path)

@@ -13,7 +13,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import NamedTuple
 
-from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, describe_format, for_gossip
+from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, describe_format, get_gossip_format
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import missing_flag_error, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
@@ -55,7 +55,7 @@ class Recommendation:
     speedup_over_allreduce: float
 
 
-def pick_best(rows: Sequence[Prediction]) -> Prediction:
+def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
     """Return the predicted configuration that reaches All-Reduce's loss in the least time.
 
     Configurations that are likely to train badly are considered only if all are.
@@ -183,7 +183,7 @@ def choose(
     among = [row for row in rows if row.topology != ALLREDUCE] + (reduced if allreduce else [])
     if not among:
         return Recommendation("complete", PLAIN, "there is nothing to choose from", 1.0)
-    row = pick_best(among)
+    row = pick_best_prediction(among)
     limits = {
         "compute": "nearly all of it is compute",
         "wire": f"communication adds {format_number(1000 * row.wire_seconds)} ms",
@@ -194,7 +194,7 @@ def choose(
         f"{_format_step_time(row)} a step, {row.speedup_over_allreduce:.2f} times as fast as All-Reduce "
         f"to the same loss; {reason}; All-Reduce would take {_format_step_time(rows[0])}"
     )
-    first = pick_best(among + reduced)
+    first = pick_best_prediction(among + reduced)
     if not allreduce and first.topology == ALLREDUCE:
         flags = format_launch_flags(first)
         why += f". {format_method_name(first)} is better here: launch with {flags} next time"
@@ -255,9 +255,12 @@ def _make_recommendation(
         )
     reason, passed_over = _explain_why_all_reduce_wins(others), ""
     reduced = [row for row in rows if row.topology == ALLREDUCE]
-    chain = [pick_best(rows), pick_best(reduced)]  # each must beat the next one, whatever the uncertainty
+    chain = [
+        pick_best_prediction(rows),
+        pick_best_prediction(reduced),
+    ]  # each must beat the next one, whatever the uncertainty
     if chain[-1].codec in GRADIENT_ONLY:
-        chain.append(pick_best([row for row in reduced if row.codec not in GRADIENT_ONLY]))
+        chain.append(pick_best_prediction([row for row in reduced if row.codec not in GRADIENT_ONLY]))
     for row, kept in pairwise(dict.fromkeys((*chain, baseline))):
         ratio, speedup = row.steps_to_same_loss / kept.steps_to_same_loss, row.speedup_over_allreduce
         times = zip(bounds(rows.index(kept)), bounds(rows.index(row)), strict=True)
@@ -297,7 +300,10 @@ def _explain_why_all_reduce_wins(others: Sequence[Prediction]) -> str:
 
 
 SCALING_TOPOLOGIES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
-_SCALING_FORMATS = (for_gossip(GRADIENT_ONLY[-1]), GRADIENT_ONLY[-1])  # the coarsest of gossip, and of all
+_SCALING_FORMATS = (
+    get_gossip_format(GRADIENT_ONLY[-1]),
+    GRADIENT_ONLY[-1],
+)  # the coarsest of gossip, and of all
 
 
 class ScalingPoint(NamedTuple):

@@ -28,14 +28,14 @@ from hf_decentral.timing.iteration import (
     MIB,
     Method,
     StepTimeBreakdown,
+    simulate_step_breakdown,
     simulate_step_time,
-    simulate_timing,
 )
 from hf_decentral.timing.measured import CompressionCost, Measured
 from hf_decentral.timing.prices import get_step_ratio
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
-from hf_decentral.topology.spectrum import as_operator, measure_mixing, spectral_radius
+from hf_decentral.topology.spectrum import make_mixing_function, measure_mixing, spectral_radius
 from hf_decentral.transport.combine import HALF_DTYPES
 
 MAX_DRIFT = 10.0
@@ -118,8 +118,8 @@ def predict_candidates(
     rows: list[Prediction] = []
     bounds = [shift_by_uncertainty(measured, sign, sign) for sign in (-1, 1) if interval]
     for candidate in candidates:
-        method, scaled = build_method(measured, candidate), _scale_to_sent_bytes(measured, candidate)
-        times = simulate_timing(scaled, method, _choose_steps_to_simulate(measured))
+        method, scaled = build_sync_method(measured, candidate), _scale_to_sent_bytes(measured, candidate)
+        times = simulate_step_breakdown(scaled, method, _choose_steps_to_simulate(measured))
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
         step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
         hours = None if steps is None else steps * step / 3600
@@ -163,7 +163,7 @@ def predict_step_time(measured: Measured, candidate: Candidate) -> float:
     """Return a candidate's predicted step time in seconds."""
     return simulate_step_time(
         _scale_to_sent_bytes(measured, candidate),
-        build_method(measured, candidate),
+        build_sync_method(measured, candidate),
         _choose_steps_to_simulate(measured),
     )[0]
 
@@ -189,7 +189,7 @@ def _choose_steps_to_simulate(measured: Measured) -> int:
     return next((steps for workers, steps in _STEPS_BY_WORKERS if measured.workers <= workers), _MIN_STEPS)
 
 
-def build_method(measured: Measured, candidate: Candidate) -> Method:
+def build_sync_method(measured: Measured, candidate: Candidate) -> Method:
     """Return what the step simulation needs to know of a configuration: topology, compression cost and bucket
     size.
     """
@@ -324,7 +324,7 @@ def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], remaining:
     if begin == 0.0:
         return 0.0
     period = topology.period or 1
-    average = lru_cache(maxsize=period)(lambda step: as_operator(topology(step)))
+    average = lru_cache(maxsize=period)(lambda step: make_mixing_function(topology(step)))
     differences, longest, before = np.zeros_like(own), 0.0, 0.0
     block = period * -(-_CHECK_EVERY // period)
     for step in range(max(_MAX_STEPS * min(period, _MAX_PERIOD), 2 * block)):

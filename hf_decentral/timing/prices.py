@@ -14,7 +14,14 @@ from typing import Any
 
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.formats import FORMATS, GRADIENT_ONLY, PLAIN, QUANTIZED, StepRatio, check_for_gossip
+from hf_decentral.codecs.formats import (
+    FORMATS,
+    GRADIENT_ONLY,
+    PLAIN,
+    QUANTIZED,
+    StepRatio,
+    check_gossip_supports,
+)
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
 from hf_decentral.files import read_config
@@ -68,7 +75,7 @@ def validate_step_ratios(prices: Mapping[str, Any]) -> dict[str, float]:
         elif kind not in (known := [*STEP_RATIOS, *topologies.names()]):
             raise unknown_name("step ratio", name, known)
         if plus and not (kind == ALLREDUCE and averaging in GRADIENT_ONLY):
-            check_for_gossip(averaging, f"in the step ratio of {name}")
+            check_gossip_supports(averaging, f"in the step ratio of {name}")
             methods.build(averaging)
         if isinstance(steps, bool) or not isinstance(steps, int | float) or not 0 < steps < math.inf:
             advice = "1.3 means 30 % more steps to reach All-Reduce's loss"

@@ -374,7 +374,7 @@ class LinkProbe:
 
     def _time_all_reduces(self, links: Cluster, seconds: float) -> tuple[MessageTiming, ...]:
         """Time all-reduces of three sizes, as large as the time budget allows."""
-        took = Links(links, len(self._hosts)).all_reduce_costs().groups
+        took = Links(links, len(self._hosts)).estimate_all_reduce_costs().groups
         fits = MIN_RATE_BYTES * seconds / float(took.duration(MIN_RATE_BYTES)[0]) / _TARGET_REPEATS
         largest = self._clamp_message_size(fits / 2)
         ascending = [largest // 16, largest // 4, largest]

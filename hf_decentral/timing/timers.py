@@ -158,7 +158,7 @@ class StepTimer:
         dtype = max(
             self._bytes_by_dtype, key=lambda dtype: self._bytes_by_dtype[dtype], default=torch.float32
         )
-        return replace(summarize_steps(self.records, self._bytes), dtype=dtype)
+        return replace(summarize_step_records(self.records, self._bytes), dtype=dtype)
 
     # A step that raised leaves `_depth` above 0; the next forward pass or gradient resets it.
 
@@ -210,7 +210,7 @@ class StepTimer:
         )
 
 
-def summarize_steps(records: Sequence[StepRecord], sizes: Sequence[int]) -> StepSummary:
+def summarize_step_records(records: Sequence[StepRecord], sizes: Sequence[int]) -> StepSummary:
     """Combine per-step timestamps into a summary of compute, optimizer and gradient-ready times.
 
     ``sizes`` holds the bytes of each trainable parameter.

@@ -10,9 +10,9 @@ import re
 from collections.abc import Mapping
 
 from hf_decentral.errors import SettingsError, out_of_range
-from hf_decentral.names import Table
+from hf_decentral.names import NameTable
 
-MODELS = Table(
+MODELS = NameTable(
     "model",
     {
         "bert-base": 109_482_240,
@@ -31,7 +31,7 @@ MODELS = Table(
 )
 """The number of trainable parameters of each model; tied ones count once."""
 
-DTYPES = Table("dtype", {"float32": 4, "bfloat16": 2, "float16": 2, "float64": 8})
+DTYPES = NameTable("dtype", {"float32": 4, "bfloat16": 2, "float16": 2, "float64": 8})
 """The bytes per element of each supported parameter dtype."""
 
 LINKS: Mapping[str, str] = {"nvlink": "2000gbit", "pcie": "160gbit", "none": "none"}

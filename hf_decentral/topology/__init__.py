@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from hf_decentral._later import make_lazy_getattr
 from hf_decentral.errors import TopologyError
-from hf_decentral.names import Row, Table, import_object
+from hf_decentral.names import NameTable, Row, import_object
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.topology.combinators import above, every, lazy, rounds, then, without
@@ -54,7 +54,7 @@ class Entry(Row):
     seed_at: int = 0  # if so, the position of the seed among its arguments
 
 
-TABLE = Table(
+TABLE = NameTable(
     "topology",
     {
         "aer": Entry(

@@ -75,7 +75,7 @@ class Topology:
 
         return Topology(name, period[0].workers, len(period), at, hosts=where, push=push)
 
-    def repeated(self) -> tuple[Round, ...] | None:
+    def list_repeating_rounds(self) -> tuple[Round, ...] | None:
         """Return the distinct rounds that this topology cycles through, or None if it keeps drawing new
         random ones.
         """
@@ -83,17 +83,17 @@ class Topology:
             return tuple(dict.fromkeys(self.rounds()))
         distinct: dict[Round, None] = {}
         for phase in self.phases:
-            rounds = phase.repeated()
+            rounds = phase.list_repeating_rounds()
             if rounds is None:
                 return None
             distinct.update(dict.fromkeys(rounds))
         return tuple(distinct) or None
 
-    def active(self) -> list[Round]:
+    def list_active_rounds(self) -> list[Round]:
         """Return the rounds in which some workers communicate. For a random topology without a period, look
         at the first 64 steps.
         """
-        return [round for round in self.repeated() or self.rounds() if not round.idle]
+        return [round for round in self.list_repeating_rounds() or self.rounds() if not round.idle]
 
     def rounds(self, count: int | None = None) -> tuple[Round, ...]:
         """Return the first ``count`` rounds; by default one period, or 64 if there is no period."""

@@ -43,12 +43,12 @@ def every(steps: int, topology: Topology) -> Topology:
     )
 
 
-def subsample_rounds(steps: int, topology: Topology) -> Topology:
+def insert_local_steps(steps: int, topology: Topology) -> Topology:
     """Return a topology that communicates only on every ``steps``-th step, like :func:`every`, but without
     postponing the switch of a ``then(first, n, second)`` schedule.
     """
     if topology.change:
-        first, second = (subsample_rounds(steps, phase) for phase in topology.phases)
+        first, second = (insert_local_steps(steps, phase) for phase in topology.phases)
         return then(first, topology.change, second)
     return every(steps, topology)
 

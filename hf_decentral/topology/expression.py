@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from hf_decentral.errors import SettingsError, unknown_name
-from hf_decentral.names import Call, parse
+from hf_decentral.names import ParsedCall, parse_call
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.combinators import above, every, lazy, rounds, then
 
@@ -39,7 +39,7 @@ def evaluate(
     def evaluate_node(call: Any, kind: type) -> Any:
         if kind is not Topology and type(call) in (int, kind):
             return call
-        if kind is not Topology or not isinstance(call, Call):
+        if kind is not Topology or not isinstance(call, ParsedCall):
             raise _syntax_error(text)
         name, arguments = call
         if name in known:
@@ -57,7 +57,7 @@ def evaluate(
         return make(*map(evaluate_node, arguments, kinds))
 
     try:
-        call = parse(text)
+        call = parse_call(text)
     except ValueError:
         raise _syntax_error(text) from None
     topology: Topology = evaluate_node(call, Topology)

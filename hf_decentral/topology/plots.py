@@ -25,7 +25,7 @@ def plot_rounds(topology: Topology, path: Path) -> None:
     rounds = topology.rounds()[:_MAX_PANELS]
     columns = min(4, len(rounds))
     lines = math.ceil(len(rounds) / columns)
-    figure = pictures.figure(3 * columns, 3.2 * lines)
+    figure = pictures.create_figure(3 * columns, 3.2 * lines)
     panels = figure.subplots(lines, columns, squeeze=False).flat
     for step, axes in enumerate(panels):
         axes.set_axis_off()
@@ -77,11 +77,11 @@ def _list_lines_and_arrows(round: Round, positions: list[Point]) -> tuple[list[S
     return lines, arrows
 
 
-def plot_speeds(rows: Sequence[dict[str, Any]], path: Path) -> None:
+def plot_rounds_to_consensus(rows: Sequence[dict[str, Any]], path: Path) -> None:
     """Plot the rounds that each topology needs for consensus against the number of workers, on log axes.
     Topologies that reach the exact mean are dashed.
     """
-    figure = pictures.figure(8, 5)
+    figure = pictures.create_figure(8, 5)
     axes = figure.subplots()
     colours = pictures.assign_colours(row["topology"] for row in rows)
     for number, (name, cells) in enumerate(itertools.groupby(rows, lambda row: row["topology"])):
@@ -96,5 +96,5 @@ def plot_speeds(rows: Sequence[dict[str, Any]], path: Path) -> None:
             label=name + (" (exact)" if exact else ""),
         )
     axes.set(xscale="log", yscale="log", xlabel="workers", ylabel="rounds to a millionth of the distance")
-    pictures.label_ends(axes, axes.lines, 8)
+    pictures.label_line_ends(axes, axes.lines, 8)
     pictures.save(figure, path)

@@ -10,10 +10,10 @@ from hf_decentral.rounds import Round
 from hf_decentral.topology import build
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.topology.spectrum import MAX_ROUNDS, Spectrum, measure_contraction, measure_mixing
-from hf_decentral.topology.traffic import count_mean_sent
+from hf_decentral.topology.traffic import count_mean_copies_sent
 
 MAX_SPECTRUM_WORKERS = 128  # the spectrum of larger matrices takes minutes
-REDUCTION_FACTOR = 1e6  # by which `measure_speed` shrinks the consensus distance
+REDUCTION_FACTOR = 1e6  # by which `measure_rounds_to_consensus` shrinks the consensus distance
 
 
 def ignores_hosts(name: str, workers: int, hosts: Hosts) -> bool:
@@ -65,7 +65,7 @@ def summarize_topology(topology: Topology, mixing: Spectrum | None) -> dict[str,
     redrawn.
     """
     rounds = topology.rounds()
-    period = None if topology.repeated() is None else mixing
+    period = None if topology.list_repeating_rounds() is None else mixing
     return {
         "topology": topology.name,
         "workers": topology.workers,
@@ -73,17 +73,19 @@ def summarize_topology(topology: Topology, mixing: Spectrum | None) -> dict[str,
         "rounds": [
             {"rows": round.rows} if round.groups is None else {"groups": round.groups} for round in rounds
         ],
-        "sent_multiple": count_mean_sent(topology, rounds),
+        "sent_multiple": count_mean_copies_sent(topology, rounds),
         "exact_after": period and period.exact,
         "second_eigenvalue": period and period.second_eigenvalue,
         "spectral_gap": period and 1 - period.second_eigenvalue,
-        "expected_contraction": measure_contraction(topology) if topology.repeated() is None else None,
+        "expected_contraction": measure_contraction(topology)
+        if topology.list_repeating_rounds() is None
+        else None,
         "contraction": period and period.contraction,
         "largest_stable_step": mixing and mixing.largest_stable_step,
     }
 
 
-def measure_speed(topology: str, workers: int) -> dict[str, Any]:
+def measure_rounds_to_consensus(topology: str, workers: int) -> dict[str, Any]:
     """Count the rounds that the named topology needs to bring ``workers`` to consensus, and return a dict for
     the report; its ``reason`` explains a missing count.
     """

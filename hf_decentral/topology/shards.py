@@ -16,7 +16,7 @@ from hf_decentral.topology.base import Group, Topology, group_by_host
 
 
 @dataclass(frozen=True)
-class Shards:
+class ShardAssignment:
     """The workers and the weight of an average over two hosts in which each worker sends only its own shard
     of the parameters across the network.
     """
@@ -28,27 +28,27 @@ class Shards:
     weight: float  # weight of the other host's mean; the own host's mean has the rest
 
 
-def assign_shards(round: Round, hosts: Iterable[int]) -> dict[int, Shards]:
+def assign_shards(round: Round, hosts: Iterable[int]) -> dict[int, ShardAssignment]:
     """Return, by worker, the plan for running this round as a reduce-scatter within the host, a swap of
     shards with a partner host, and an all-gather. Hosts whose weights do not allow that are left out.
     """
     members = group_by_host(round.workers, tuple(hosts))
     host = {worker: number for number, group in enumerate(members) for worker in group}
-    shards: dict[int, Shards] = {}
+    shards: dict[int, ShardAssignment] = {}
     for i, inside in enumerate(members):
         others = {host[sender] for sender, _ in round.rows[inside[0]]} - {i}
         if len(inside) < 2 or len(others) > 1:
             continue
         across: Group = members[others.pop()] if others else ()
         if not across and round.groups is None and _has_uniform_host_weights(round, inside, ()):
-            shards.update((worker, Shards(inside, (), 0.0)) for worker in inside)
+            shards.update((worker, ShardAssignment(inside, (), 0.0)) for worker in inside)
         if (
             len(across) == len(inside)
             and _has_uniform_host_weights(round, inside, across)
             and _has_uniform_host_weights(round, across, inside)
         ):
             weight = dict(round.rows[inside[0]])[across[0]] * len(across)
-            shards.update((worker, Shards(inside, across, weight)) for worker in inside)
+            shards.update((worker, ShardAssignment(inside, across, weight)) for worker in inside)
     return shards
 
 
@@ -65,11 +65,11 @@ def _has_uniform_host_weights(round: Round, own_workers: Group, partner_workers:
     )
 
 
-def find_sharded_rounds(topology: Topology) -> dict[str, dict[int, Shards]]:
+def find_sharded_rounds(topology: Topology) -> dict[str, dict[int, ShardAssignment]]:
     """Find the rounds of a topology in which each worker need send only its shard of the parameters to
     another host, and return the workers' shard assignments by round key and worker.
     """
-    by_round: dict[str, dict[int, Shards]] = {}
+    by_round: dict[str, dict[int, ShardAssignment]] = {}
     for phase in topology.phases:
         by_round.update(find_sharded_rounds(phase))
     if topology.hosts is not None and topology.period is not None:

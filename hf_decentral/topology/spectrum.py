@@ -54,7 +54,7 @@ def spectrum(topology: Topology) -> Spectrum:
     mean = torch.full_like(matrices[0], 1.0 / topology.workers)
     rest = compose_rounds(matrices) - mean
     # For redrawn rounds the count would hold for one draw only.
-    exact = None if topology.repeated() is None else _count_rounds_to_mean(matrices, mean)
+    exact = None if topology.list_repeating_rounds() is None else _count_rounds_to_mean(matrices, mean)
     return Spectrum(
         exact=exact,
         second_eigenvalue=0.0 if exact else spectral_radius(rest),
@@ -153,7 +153,7 @@ def measure_mixing(topology: Topology, factor: float = 1e6, max_rounds: int = MA
     every round is the same circulant, as in a ring, counts above a thousand are computed instead: see
     :func:`predict_rounds_to_consensus`. For redrawn rounds the result is the median of five runs.
     """
-    if topology.repeated() is None:
+    if topology.list_repeating_rounds() is None:
         draws = [_simulate_mixing(topology, factor, max_rounds, k * max_rounds).rounds for k in range(_DRAWS)]
         middle = sorted(max_rounds + 1 if rounds is None else rounds for rounds in draws)[_DRAWS // 2]
         return MixingSpeed(middle if middle <= max_rounds else None, how="median")
@@ -177,7 +177,7 @@ def _simulate_mixing(topology: Topology, factor: float, max_rounds: int, first_s
     if begin == 0.0:  # a single worker is its own mean
         return MixingSpeed(0, 0)
     period = topology.period
-    apply = lru_cache(maxsize=period or 1)(lambda step: as_operator(topology(step)))
+    apply = lru_cache(maxsize=period or 1)(lambda step: make_mixing_function(topology(step)))
     before, needed = begin, None
     for count in range(1, max_rounds + 1):
         step = first_step + count - 1
@@ -227,7 +227,7 @@ def _is_circulant(round: Round) -> bool:
     return len(shifts) == 1
 
 
-def as_operator(round: Round) -> Callable[[Array], Array]:
+def make_mixing_function(round: Round) -> Callable[[Array], Array]:
     """Return a function that multiplies a ``[workers, samples]`` array by the round's sparse mixing matrix.
     Rows that several workers share are computed once.
     """

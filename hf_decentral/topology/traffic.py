@@ -7,11 +7,11 @@ from statistics import fmean
 
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import Shards, find_sharded_rounds
+from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
 
 
-def count_sent(
-    round: Round, compressed: bool = False, shards: Mapping[int, Shards] | None = None
+def count_model_copies_sent(
+    round: Round, compressed: bool = False, shards: Mapping[int, ShardAssignment] | None = None
 ) -> tuple[float, ...]:
     """Return what each worker sends in a round, in multiples of the parameters' bytes.
 
@@ -31,17 +31,20 @@ def count_sent(
     )
 
 
-def count_mean_sent(topology: Topology, rounds: Sequence[Round], coded: bool = False) -> float:
+def count_mean_copies_sent(topology: Topology, rounds: Sequence[Round], coded: bool = False) -> float:
     """Return what a worker sends per round, in multiples of the parameters' size, averaged over all workers
     and the given rounds of a topology.
     """
     shards = find_sharded_rounds(topology)
     return fmean(
-        fmean(count_sent(round, coded, shards.get(round.key) if shards else None)) for round in rounds
+        fmean(count_model_copies_sent(round, coded, shards.get(round.key) if shards else None))
+        for round in rounds
     )
 
 
-def _count_copies_sent_by_worker(round: Round, worker: int, group_size: int, shards: Shards | None) -> float:
+def _count_copies_sent_by_worker(
+    round: Round, worker: int, group_size: int, shards: ShardAssignment | None
+) -> float:
     if shards is not None:
         size = len(shards.inside)
         return (2 * (size - 1) + (1 if shards.across else 0)) / size

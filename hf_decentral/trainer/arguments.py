@@ -58,7 +58,7 @@ class DecentralizedArguments(SettingFlags):
     def __post_init__(self) -> None:
         use_algorithm_optimizer(self)
         name = parse_optimizer_name(self.optim)
-        resolve_arguments(self)  # reject conflicting settings early
+        resolve_training_settings(self)  # reject conflicting settings early
         if not getattr(self, "use_cpu", False):
             self.use_cpu = use_cpu(getattr(self, "ddp_backend", None))
         ours = is_our_optimizer(name)
@@ -152,17 +152,17 @@ def is_our_optimizer(optim: Any) -> bool:
 
 def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
     """Return the class and keyword arguments of one of our optimizers; ``optim_args`` takes precedence."""
-    name, run = parse_optimizer_name(args.optim), resolve_arguments(args)
+    name, run = parse_optimizer_name(args.optim), resolve_training_settings(args)
     row, known = table.get_row(name), table.list_settings(name)
     values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
-    if not row.from_model:
+    if not row.model_builder:
         values |= {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
         values |= {setting: getattr(run, setting) for setting in table.WINDOW}
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= _parse_optim_args(args.optim_args)
     table.check_settings(name, values)
     # The Trainer treats this as a factory, and calls it with the model.
-    return partial(partial, table.build, name) if row.from_model else row.make, values
+    return partial(partial, table.build, name) if row.model_builder else row.make, values
 
 
 def _parse_optim_args(text: str | None) -> dict[str, Any]:
@@ -183,7 +183,7 @@ def _parse_optim_args(text: str | None) -> dict[str, Any]:
     return values
 
 
-def resolve_arguments(args: TrainingArguments) -> Settings:
+def resolve_training_settings(args: TrainingArguments) -> Settings:
     """Return the run's settings and their sources, from our or transformers' training arguments."""
     run = resolve_settings(read_flags(args))
     return run if is_our_optimizer(args.optim) else default_to_all_reduce(run)
@@ -192,7 +192,7 @@ def resolve_arguments(args: TrainingArguments) -> Settings:
 def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
     """Return a ``DecentralizedPlugin`` for these training arguments, not yet attached to an Accelerator."""
     plugin = DecentralizedPlugin(**read_flags(args))
-    plugin.settings = resolve_arguments(args)
+    plugin.settings = resolve_training_settings(args)
     return plugin
 
 

@@ -18,7 +18,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.engine.handshake import check_same
+from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.errors import DataError
 
 logger = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ def average_over_shard_group(items: torch.Tensor, accelerator: Accelerator) -> t
 
 def check_same_eval_data(loader: Any, gather: Gather) -> None:
     """Check that all workers evaluate data of the same size, which Accelerate shards. Collective."""
-    check_same("the data to evaluate", gather(_describe_loader_size(loader)))
+    check_same_on_all_workers("the data to evaluate", gather(_describe_loader_size(loader)))
 
 
 def _describe_loader_size(loader: Any) -> str:

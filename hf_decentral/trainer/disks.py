@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.checkpoint.disks import announce_disks, find_writers, write_files_atomically
+from hf_decentral.checkpoint.disks import find_writer_ranks, warn_if_disks_not_shared, write_files_atomically
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.saving import save_on_any_rank
@@ -29,11 +29,11 @@ class PerDiskSaveMixin(TrainerMixin):
         plugin, folder = self.plugin, str(self.args.output_dir)
         if plugin.processes == 1:
             return
-        writers = find_writers(Path(folder), self.args.process_index, plugin.handler.gather)
-        supported = not (plugin.handler.is_stock and launch.is_sharded(self.accelerator))
+        writers = find_writer_ranks(Path(folder), self.args.process_index, plugin.handler.gather)
+        supported = not (plugin.handler.uses_stock_all_reduce and launch.is_sharded(self.accelerator))
         self._writers = writers if supported else None
         if self.args.process_index == 0 and supported:
-            announce_disks(folder, len(writers), self.args.save_on_each_node)
+            warn_if_disks_not_shared(folder, len(writers), self.args.save_on_each_node)
         elif self.args.process_index == 0 and len(writers) > 1:
             logger.warning(
                 "The hosts do not share %r. %s writes its own checkpoints, which may not resume without a "
@@ -80,7 +80,9 @@ class PerDiskSaveMixin(TrainerMixin):
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
         """Save the model on every rank with ``args.should_save``, not only on the first host."""
         args = self.args
-        if not args.should_save or (self.plugin.handler.is_stock and launch.is_sharded(self.accelerator)):
+        if not args.should_save or (
+            self.plugin.handler.uses_stock_all_reduce and launch.is_sharded(self.accelerator)
+        ):
             super()._save(output_dir, state_dict)
             return
         plain = self.accelerator.unwrap_model(self.model, keep_torch_compile=False)
@@ -91,6 +93,6 @@ class PerDiskSaveMixin(TrainerMixin):
                 output_dir = str(
                     stack.enter_context(write_files_atomically(Path(output_dir or str(args.output_dir))))
                 )
-            if state_dict is None and not self.plugin.handler.is_stock:
+            if state_dict is None and not self.plugin.handler.uses_stock_all_reduce:
                 state_dict = plain.state_dict()
             super()._save(output_dir, state_dict)

@@ -17,11 +17,11 @@ from hf_decentral.checkpoint.directory import (
     CheckpointDir,
 )
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
-from hf_decentral.elastic.configs import describe_rows, digest
+from hf_decentral.elastic.configs import compute_json_hash, hash_sampled_rows
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.errors import LeftBehind
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
-from hf_decentral.plugin.elastic import unsupported
+from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.trainer.saving import RESUME_LATEST
 
 logger = logging.getLogger(__name__)
@@ -73,10 +73,10 @@ class ElasticTrainerPatches:
         self._trainer, self._handler = trainer, handler
         for name, reason in _UNSUPPORTED.items():
             if getattr(trainer.args, name):
-                raise unsupported(f"--{name}", reason)
+                raise make_unsupported_error(f"--{name}", reason)
         self._output = trainer.args.output_dir
         self._checkpoints = CheckpointDir(self._output, TRAINER_PREFIX)
-        self._slot_checkpoints = self._checkpoints.get_slot(handler.elastic.slot)
+        self._slot_checkpoints = self._checkpoints.get_host_directory(handler.elastic.slot)
         self._slot_folder = str(self._slot_checkpoints.root)
         self._resume: Any = None
         self._saved = self._epoch = 0
@@ -93,7 +93,7 @@ class ElasticTrainerPatches:
         """Run ``train`` with this host's own output folder, and leave the group of hosts afterwards."""
         trainer, handler = self._trainer, self._handler
         if trial is not None:
-            raise unsupported("a hyperparameter search", "all hosts train one model")
+            raise make_unsupported_error("a hyperparameter search", "all hosts train one model")
         self._slot_checkpoints.recover(trainer.args.process_index, handler.gather)
         self._resume, self._saved = resume_from_checkpoint, self._find_last_saved_step()
         if resume_from_checkpoint in RESUME_LATEST:
@@ -103,7 +103,7 @@ class ElasticTrainerPatches:
         check_dataset_is_indexable(trainer.train_dataset)
         trainer.args.output_dir = self._slot_folder
         try:
-            self._rows = describe_rows(trainer.train_dataset)
+            self._rows = hash_sampled_rows(trainer.train_dataset)
             Path(self._slot_folder).mkdir(parents=True, exist_ok=True)
             result = train(resume_from_checkpoint, None, *args, **kwargs)
         except BaseException:
@@ -136,7 +136,7 @@ class ElasticTrainerPatches:
         finally:
             trainer.train_dataset = whole
         if trainer.num_examples(loader) > len(own):
-            raise unsupported(
+            raise make_unsupported_error(
                 "a training loader with other data", "each slot reads its share of train_dataset"
             )
         return loader
@@ -177,7 +177,7 @@ class ElasticTrainerPatches:
         run |= {"the batches of an epoch": len(loader), "the number of steps": state.max_steps}
         tokenizer = getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
         if hasattr(tokenizer, "get_vocab"):
-            run["the tokenizer"] = f"vocabulary {digest(tokenizer.get_vocab())}"
+            run["the tokenizer"] = f"vocabulary {compute_json_hash(tokenizer.get_vocab())}"
         counted = trainer._globalstep_last_logged
         step = self._handler.join(state.global_step, objects, run | self._rows, self._saved)
         if self._handler.started_run and step == 0 and self._resume:

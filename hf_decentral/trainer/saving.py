@@ -43,7 +43,7 @@ from hf_decentral.checkpoint.folder import (
     UnusableCheckpoint,
     describe_load_failure,
     has_manifest,
-    lacks_mean,
+    lacks_averaged_weights,
     make_mismatch_error,
     needs_manifest,
     read_manifest,
@@ -176,7 +176,7 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
 
 def has_per_worker_states(plugin: DecentralizedPlugin, folder: Path) -> bool:
     """Return whether each worker resumes from its own replica, rather than from the stock files."""
-    if plugin.handler.replicas_differ or lacks_mean(folder):
+    if plugin.handler.replicas_differ or lacks_averaged_weights(folder):
         return bool(checkpoint.list_saved_ranks(folder))
     return read_manifest(folder).get("topology") == plugin.topology and has_all_shards(plugin, folder)
 
@@ -249,7 +249,7 @@ def resolve_checkpoint(plugin: DecentralizedPlugin, output: str, wanted: Any, st
     if not wanted:
         return None
     folder = named or _require_latest_checkpoint(plugin, Path(output))
-    if any(plugin.handler.gather(lacks_mean(folder))):
+    if any(plugin.handler.gather(lacks_averaged_weights(folder))):
         _check_readable(plugin, folder)
         checkpoint.check_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
     elif not stock or any(plugin.handler.gather((folder / JIT_MARKER).exists())):
@@ -287,7 +287,7 @@ def _check_same_step(plugin: DecentralizedPlugin, folder: Path) -> None:
 def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
     """Return whether any worker has a checkpoint; raise if the newest is from an elastic run. Collective."""
     directory = CheckpointDir(output, TRAINER_PREFIX)
-    latest = directory.find_latest(*directory.list_slots())
+    latest = directory.find_latest(*directory.list_host_directories())
     own = (directory.parse_number(latest), latest.parent == output, str(latest)) if latest else (0, True, "")
     _, ordinary, newest = max(map(tuple, plugin.handler.gather(own)))
     if not ordinary:
@@ -349,7 +349,7 @@ def has_adam_state(folder: Path) -> bool:
     """Return whether a checkpoint has the state of torch's Adam or AdamW."""
     path = folder / OPTIMIZER_NAME
     state = torch.load(path, "cpu", weights_only=True, mmap=True) if path.is_file() else {}
-    if lacks_mean(folder):
+    if lacks_averaged_weights(folder):
         first = WORKER.format(checkpoint.list_saved_ranks(folder)[0])
         state = replicas.load_memory_mapped(folder / first)["optimizers"][0]
     return any("amsgrad" in group for group in state.get("param_groups", ()))

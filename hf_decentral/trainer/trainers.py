@@ -19,7 +19,7 @@ from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.folder import CheckpointWriter, lacks_mean
+from hf_decentral.checkpoint.folder import CheckpointWriter, lacks_averaged_weights
 from hf_decentral.checkpoint.state import build_manifest, warn_if_replicas_differ
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.optimizers import table
@@ -136,7 +136,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
 
     @property
     def _is_stock(self) -> bool:
-        return self.plugin.handler.is_stock or self.plugin.workers == 1
+        return self.plugin.handler.uses_stock_all_reduce or self.plugin.workers == 1
 
     def _make_gather(self, operation: str) -> Gather:
         # Looked up at each call: a hyperparameter search attaches a new plugin for each trial.
@@ -157,7 +157,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
         optimizer: torch.optim.Optimizer = super().create_optimizer(model)
         scale = getattr(self.args, "embedding_scale", None)
         if fresh and scale not in (None, 1):
-            table.scale_embeddings(optimizer, self.model if model is None else model, scale)
+            table.scale_embedding_lr(optimizer, self.model if model is None else model, scale)
         return optimizer
 
     # ---- the same steps everywhere ----
@@ -219,7 +219,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
         """Count a step's labelled tokens over all workers, using a gather that has a timeout."""
         if self._is_stock:
-            with self.plugin.handler.time_waits():
+            with self.plugin.handler.time_communication_wait():
                 return super()._get_num_items_in_batch(batch_samples, device)
         gather, stock_gather = self._make_gather("the next batches of the data"), self.accelerator.gather
 
@@ -431,7 +431,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
         self, load: Callable[..., None], resume_from_checkpoint: str, *args: Any, **kwargs: Any
     ) -> None:
         """Run ``_load_from_checkpoint``, unless the checkpoint has no model file."""
-        if lacks_mean(folder := Path(resume_from_checkpoint)):
+        if lacks_averaged_weights(folder := Path(resume_from_checkpoint)):
             saving.load_unaveraged_checkpoint(self.plugin, folder, self.model, resuming=True)
         else:
             load(resume_from_checkpoint, *args, **kwargs)
@@ -439,7 +439,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
     def _load_best_weights(self, load: Callable[[], None]) -> None:
         """Load the best checkpoint's weights, averaging them first if it has only each worker's own."""
         folder = Path(str(self.state.best_model_checkpoint))
-        if lacks_mean(folder):
+        if lacks_averaged_weights(folder):
             saving.load_unaveraged_checkpoint(self.plugin, folder, self.model, resuming=False)
         else:
             load()
@@ -466,7 +466,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
 
     def _load_optimizer(self, checkpoint: str) -> None:
         """Load the optimizer and scheduler from the workers' files, or else from the stock ones."""
-        if self._is_stock and not lacks_mean(Path(checkpoint)):
+        if self._is_stock and not lacks_averaged_weights(Path(checkpoint)):
             super()._load_optimizer_and_scheduler(checkpoint)
             return
         if saving.has_per_worker_states(self.plugin, Path(checkpoint)):

@@ -82,7 +82,7 @@ def is_on_gossip_stream() -> bool:
     return bool(torch.cuda.current_stream() == _get_stream(torch.cuda.current_device(), None))
 
 
-def on_stream(work: Callable[[], T], lane: int | None = None) -> Callable[[], T]:
+def run_on_side_stream(work: Callable[[], T], lane: int | None = None) -> Callable[[], T]:
     """Queue a function's kernels and NCCL calls on a side stream, after those of the current stream.
 
     Args:

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from hf_decentral.errors import PeerLost
 from hf_decentral.topology.base import Hosts, group_by_host
-from hf_decentral.transport.background import BackgroundThread, on_stream
+from hf_decentral.transport.background import BackgroundThread, run_on_side_stream
 from hf_decentral.transport.exchange import DeadlineWaiter
 from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
 from hf_decentral.transport.lost import StatusNotes
@@ -29,7 +29,7 @@ from hf_decentral.transport.lost import StatusNotes
 _serial = count()
 
 
-class Hop(Enum):
+class CollectiveKind(Enum):
     """The kinds of collective that make up a quantized All-Reduce: scatters and gathers, between hosts or
     inside one. Each has its own process group, so all workers call it in the same order.
 
@@ -43,7 +43,7 @@ class Hop(Enum):
     @property
     def gathers(self) -> bool:
         """Whether this collective is an all-gather rather than a scatter."""
-        return self not in (Hop.SCATTER_INSIDE, Hop.SCATTER)
+        return self not in (CollectiveKind.SCATTER_INSIDE, CollectiveKind.SCATTER)
 
 
 class Exchange(NamedTuple):
@@ -51,7 +51,7 @@ class Exchange(NamedTuple):
     stay valid for the code that runs after the collective.
     """
 
-    hop: Hop
+    hop: CollectiveKind
     tensor: Tensor
     kept: tuple[Tensor, ...] = ()
 
@@ -59,7 +59,7 @@ class Exchange(NamedTuple):
 Steps = Generator[Exchange, Tensor, None]
 
 
-class Position(NamedTuple):
+class WorkerPosition(NamedTuple):
     """A worker's place in the cluster: its host's index, the number of hosts, its index within the host, and
     the workers per host.
     """
@@ -90,14 +90,18 @@ class CollectivePipeline:
         partners: the workers that get ``sent_bytes``, in equal parts.
     """
 
-    def __init__(self, groups: Mapping[Hop, Any], waiter: DeadlineWaiter, peers: tuple[int, ...]) -> None:
+    def __init__(
+        self, groups: Mapping[CollectiveKind, Any], waiter: DeadlineWaiter, peers: tuple[int, ...]
+    ) -> None:
         self._groups, self._waiter, self._peers = dict(groups), waiter, peers
         self.partners = peers
-        axes = [groups[hop] for hop in (Hop.SCATTER, Hop.SCATTER_INSIDE) if hop in groups]
-        self.position = Position(*(number for group in axes for number in (group.rank(), group.size())))
+        axes = [
+            groups[hop] for hop in (CollectiveKind.SCATTER, CollectiveKind.SCATTER_INSIDE) if hop in groups
+        ]
+        self.position = WorkerPosition(*(number for group in axes for number in (group.rank(), group.size())))
         self._threads = [BackgroundThread() for _ in range(2 * len(axes) + 1)]
         self._pending: list[Callable[[], object]] = []
-        self._sent = dict.fromkeys(Hop, 0)  # by hop, since each is started by another thread
+        self._sent = dict.fromkeys(CollectiveKind, 0)  # by hop, since each is started by another thread
         self._lost: PeerLost | None = None
 
     @classmethod
@@ -110,14 +114,16 @@ class CollectivePipeline:
         if len(set(map(len, machines))) > 1:
             machines = group_by_host(workers, None)
         groups = {
-            hop: layout.new_group(zip(*machines, strict=True), timeout) for hop in (Hop.SCATTER, Hop.GATHER)
+            hop: layout.new_group(zip(*machines, strict=True), timeout)
+            for hop in (CollectiveKind.SCATTER, CollectiveKind.GATHER)
         }
         if len(machines) < workers:
             groups |= {
-                hop: layout.new_group(machines, timeout) for hop in (Hop.SCATTER_INSIDE, Hop.GATHER_INSIDE)
+                hop: layout.new_group(machines, timeout)
+                for hop in (CollectiveKind.SCATTER_INSIDE, CollectiveKind.GATHER_INSIDE)
             }
         if len(layout.ranks) > 1:
-            groups[Hop.GATHER_SHARDS] = create_groups_and_get_own(layout.workers, timeout)
+            groups[CollectiveKind.GATHER_SHARDS] = create_groups_and_get_own(layout.workers, timeout)
         notes = StatusNotes(me, f"gradients{next(_serial)}.{layout.shard}")
         seconds = (timeout or dist.constants.default_pg_timeout).total_seconds()
         waiter = DeadlineWaiter(notes, seconds, timed=False)  # the groups have the deadline
@@ -129,7 +135,7 @@ class CollectivePipeline:
     @property
     def sent_bytes(self) -> int:
         """Bytes that this process has sent to other hosts."""
-        return self._sent[Hop.SCATTER] + self._sent[Hop.GATHER]
+        return self._sent[CollectiveKind.SCATTER] + self._sent[CollectiveKind.GATHER]
 
     @property
     def waited_seconds(self) -> float:
@@ -153,7 +159,7 @@ class CollectivePipeline:
         previous: Callable[..., _PendingCollective | None] | None = None
         for lane, thread in enumerate(self._threads):
             stage = partial(self._advance_reduction, steps, previous)
-            previous = done = on_stream(stage, lane) if like.is_cuda else thread.begin(stage)
+            previous = done = run_on_side_stream(stage, lane) if like.is_cuda else thread.begin(stage)
         if like.is_cuda:
             self._pending.append(partial(self._waiter.time_stream_wait, done))
         else:
@@ -173,14 +179,16 @@ class CollectivePipeline:
         """Gather a small tensor from all processes that share this worker's sharded model, and return the
         concatenation. Collective.
         """
-        if Hop.GATHER_SHARDS not in self._groups:
+        if CollectiveKind.GATHER_SHARDS not in self._groups:
             return tensor
-        return self._wait_for_collective(self._start_collective(Exchange(Hop.GATHER_SHARDS, tensor)))
+        return self._wait_for_collective(
+            self._start_collective(Exchange(CollectiveKind.GATHER_SHARDS, tensor))
+        )
 
     def broadcast_(self, tensor: Tensor) -> None:
         """Overwrite a tensor with the first worker's. Collective."""
         with self._waiter.translate_errors(self._peers, -1):
-            for hop in (Hop.SCATTER, Hop.SCATTER_INSIDE):
+            for hop in (CollectiveKind.SCATTER, CollectiveKind.SCATTER_INSIDE):
                 if hop in self._groups:
                     dist.broadcast(tensor, group=self._groups[hop], group_src=0)
         if tensor.is_cuda:  # NCCL's deadline counts from queueing, so a whole model must not queue up

@@ -22,7 +22,7 @@ HALF_DTYPES = (torch.float16, torch.bfloat16)
 _CHUNK = 1 << 18  # elements; two float32 chunks of this size stay in a processor's second-level cache
 
 
-class Combiner:
+class WeightedSumCalculator:
     """Computes weighted sums of equally long vectors; on a CPU it allocates only in the first call."""
 
     def __init__(self) -> None:
@@ -92,7 +92,9 @@ def _sum_weighted(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor
     return _sum_in_order(terms, out)
 
 
-def sum_decoded(messages: Sequence[Tensor], weights: Sequence[float], codec: Codec, out: Tensor) -> Tensor:
+def sum_decoded_messages(
+    messages: Sequence[Tensor], weights: Sequence[float], codec: Codec, out: Tensor
+) -> Tensor:
     """Decode compressed messages, and write their weighted sum to the flat tensor ``out``."""
     out.zero_()
     for message, weight in zip(messages, weights, strict=True):
@@ -123,7 +125,7 @@ def copy_own_payload(request: Send) -> Tensor:
     """
     payload, into, codec = request.payload, request.into, request.codec
     if codec is not None and into is not None:
-        sum_decoded([payload[0]], [1.0], codec.against(payload[0], 0), into[0])
+        sum_decoded_messages([payload[0]], [1.0], codec.against(payload[0], 0), into[0])
         return into
     return payload if into is None or into is payload else into.copy_(payload)
 
@@ -135,14 +137,16 @@ def divide_sum_by_workers(request: Send, total: Tensor, workers: int) -> Tensor:
     return torch.mul(total, 1.0 / workers, out=total if request.into is None else request.into)
 
 
-def sum_received_payloads(request: Send, terms: Sequence[tuple[Tensor, float]], combine: Combiner) -> Tensor:
+def sum_received_payloads(
+    request: Send, terms: Sequence[tuple[Tensor, float]], combine: WeightedSumCalculator
+) -> Tensor:
     """Return the result of a :class:`Send`: the weighted sum of ``terms``, the ``(vector, weight)`` pairs of
     this worker and its neighbours.
     """
     payload, into, codec = request.payload, request.into, request.codec
     vectors, weights = [vector for vector, _ in terms], [weight for _, weight in terms]
     if codec is not None and into is not None:
-        sum_decoded(vectors, weights, codec.against(payload[0], 0), into[0])
+        sum_decoded_messages(vectors, weights, codec.against(payload[0], 0), into[0])
         return into
     if into is payload:
         own = next((v for v in vectors if v.data_ptr() == payload.data_ptr()), payload[0])

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.transport.processes import ring_traffic_factor
+from hf_decentral.transport.processes import compute_ring_traffic_factor
 
 # Links pass the first tens of kB in a burst, so smaller messages would overstate the rate.
 _MIN_BYTES, _SMALL_MODEL_BYTES, _MAX_BYTES = 2**17, 2**20, 2**25
@@ -54,5 +54,6 @@ def measure_link(
         size = min(largest, int(size * min(16, _TARGET_SECONDS / max(total - latency, 1e-6))))
     reliable = total - latency >= max(_RELIABLE_SECONDS, latency)
     return Link(
-        8 * ring_traffic_factor(members) * size / (total - latency if reliable else total), not reliable
+        8 * compute_ring_traffic_factor(members) * size / (total - latency if reliable else total),
+        not reliable,
     )

@@ -20,7 +20,7 @@ from itertools import count
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 
-from hf_decentral.errors import PeerLost, refer_to_worker
+from hf_decentral.errors import PeerLost, shorten_duplicate_error
 
 _PATIENCE_SECONDS = 3.0  # longer than a live worker takes to renew its note
 _FAILED, _WAITING, _ENDED = "witness", "waits", "ended"
@@ -71,22 +71,26 @@ class StatusNotes:
 
     def post_ended_status(self, step: int) -> None:
         """Record in the shared store that this worker ends normally after ``step`` steps."""
-        self._post(_ENDED, str(step))
+        self._write_status(_ENDED, str(step))
 
     def post_waiting_status(self, round: int, peers: Sequence[int]) -> None:
         """Record in the shared store that this worker is alive and waiting for ``peers``. During a long wait
         it is called about every second, as a heartbeat.
         """
-        self._post(_WAITING, f"{round} {next(self._renewals)} {','.join(map(str, peers))}")
+        self._write_status(_WAITING, f"{round} {next(self._renewals)} {','.join(map(str, peers))}")
 
     def explain(self, suspects: Sequence[int], round: int, cause: str) -> PeerLost:
         """Find out which worker caused a failed wait for ``suspects``, and return the :class:`PeerLost` that
         names it; ``cause`` is the backend's message.
         """
-        self._post(_FAILED, ",".join(map(str, suspects)))
+        self._write_status(_FAILED, ",".join(map(str, suspects)))
         lost, alive = self._trace_lost_workers(suspects)
-        steps = {worker: int(note) for worker in lost if (note := self._read(_ENDED, worker)) is not None}
-        waits = {worker: note for worker in alive if (note := self._read(_WAITING, worker)) is not None}
+        steps = {
+            worker: int(note) for worker in lost if (note := self._read_status(_ENDED, worker)) is not None
+        }
+        waits = {
+            worker: note for worker in alive if (note := self._read_status(_WAITING, worker)) is not None
+        }
         rounds = {worker: int(note.split()[0]) for worker, note in waits.items()}
         if steps:
             worker = min(steps)
@@ -97,7 +101,7 @@ class StatusNotes:
             error = _make_worker_lost_error(lost or sorted(suspects), self._me, round, cause)
         with suppress(RuntimeError):  # the first worker that has an error shows it in full
             if (reporter := int(self._store.compare_set("reporter", "", str(self._me)))) != self._me:
-                refer_to_worker(reporter, error)
+                shorten_duplicate_error(reporter, error)
         return error
 
     def _trace_lost_workers(self, suspects: Sequence[int]) -> tuple[list[int], list[int]]:
@@ -133,18 +137,18 @@ class StatusNotes:
         A killed worker's waiting status stays in the store, so that status counts only if it differs from the
         one first read, which ``first_seen`` records.
         """
-        if (suspects := self._read(_FAILED, worker)) is not None:
+        if (suspects := self._read_status(_FAILED, worker)) is not None:
             return suspects
-        waits = self._read(_WAITING, worker) if self._read(_ENDED, worker) is None else None
+        waits = self._read_status(_WAITING, worker) if self._read_status(_ENDED, worker) is None else None
         return waits.split()[-1] if waits and waits != first_seen.setdefault(worker, waits) else None
 
-    def _post(self, kind: str, text: str) -> None:
+    def _write_status(self, kind: str, text: str) -> None:
         if os.getpid() != self._process:
             return  # a forked child is not a worker, and would write into the parent's connection
         with suppress(RuntimeError):  # the store died with its host; report from local knowledge
             self._store.set(f"{kind}/{self._me}", text)
 
-    def _read(self, kind: str, worker: int) -> str | None:
+    def _read_status(self, kind: str, worker: int) -> str | None:
         key = f"{kind}/{worker}"
         try:
             return self._store.get(key).decode() if self._store.check([key]) else None

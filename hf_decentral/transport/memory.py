@@ -12,9 +12,9 @@ from torch import Tensor
 
 from hf_decentral.rounds import Row
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import Shards, find_sharded_rounds
-from hf_decentral.topology.traffic import count_sent
-from hf_decentral.transport.combine import HALF_DTYPES, Combiner, sum_decoded
+from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
+from hf_decentral.topology.traffic import count_model_copies_sent
+from hf_decentral.transport.combine import HALF_DTYPES, WeightedSumCalculator, sum_decoded_messages
 from hf_decentral.transport.exchange import Pending
 from hf_decentral.transport.wire import Send, T
 
@@ -30,9 +30,9 @@ class Memory:
         self.shard_group: tuple[int, ...] = (0,)
         self.sent_bytes = 0.0
         self.waited_seconds = 0.0
-        self._combine = Combiner()
+        self._combine = WeightedSumCalculator()
         self._buffers: dict[tuple[int, torch.Size, torch.dtype], Tensor] = {}
-        self._shards: dict[str, dict[int, Shards]] = {}
+        self._shards: dict[str, dict[int, ShardAssignment]] = {}
 
     def prepare(self, topology: Topology) -> None:
         """Record which of a topology's rounds real workers would split into one shard per worker of a host,
@@ -46,7 +46,7 @@ class Memory:
         """
         payload, bucket = request.payload, bucket if lane is None else lane
         shards = self._shards.get(request.round.key) if self._shards else None
-        copies = mean(count_sent(request.round, request.codec is not None, shards))
+        copies = mean(count_model_copies_sent(request.round, request.codec is not None, shards))
         self.sent_bytes += copies * payload[0].numel() * payload.element_size()
         buffer = None
         if request.codec is None and not request.round.idle:
@@ -97,7 +97,7 @@ class Memory:
                 codec = request.codec.against(payload[i], i)
                 first = decoded.setdefault(id(row), i) if codec is request.codec else i
                 if first == i:
-                    sum_decoded([payload[j] for j, _ in row], [w for _, w in row], codec, out)
+                    sum_decoded_messages([payload[j] for j, _ in row], [w for _, w in row], codec, out)
                 else:
                     out.copy_(into[first])
             return into

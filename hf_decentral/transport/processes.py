@@ -22,11 +22,11 @@ from hf_decentral.errors import LaunchError, MismatchError, PeerLost, format_by_
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
-from hf_decentral.topology.shards import Shards, find_sharded_rounds
-from hf_decentral.transport.background import BackgroundThread, is_on_gossip_stream, on_stream
+from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
+from hf_decentral.transport.background import BackgroundThread, is_on_gossip_stream, run_on_side_stream
 from hf_decentral.transport.combine import (
     HALF_DTYPES,
-    Combiner,
+    WeightedSumCalculator,
     copy_own_payload,
     divide_sum_by_workers,
     sum_received_payloads,
@@ -83,18 +83,18 @@ def get_comm_device(device: torch.device) -> torch.device:
     return torch.device("cpu") if get_backend(device) in ("", _CPU_BACKEND) else device
 
 
-def ring_traffic_factor(members: int) -> float:
+def compute_ring_traffic_factor(members: int) -> float:
     """Return the multiple of a tensor's bytes that each member of a ring All-Reduce sends."""
     return 2 * (members - 1) / members
 
 
-def locate_process() -> Place:
+def get_hostname_and_node_rank() -> Place:
     """Return this process's host name and node rank."""
     node = next((os.environ[name] for name in _NODE_VARIABLES if name in os.environ), "")
     return socket.gethostname(), node
 
 
-def number_hosts(places: Sequence[Place]) -> tuple[int, ...]:
+def assign_host_numbers(places: Sequence[Place]) -> tuple[int, ...]:
     """Return each worker's host number, counted from 0, given each worker's ``(host name, node rank)``.
 
     Workers share a host if both the host name and the launcher's node rank agree.
@@ -107,7 +107,7 @@ def find_hosts(transport: Transport) -> tuple[int, ...] | None:
     """Return each worker's host number, or None if all workers are in one process. Collective."""
     if len(transport.local) == transport.workers:
         return None
-    return number_hosts(transport.gather(transport.gather_shards(locate_process())[0]))
+    return assign_host_numbers(transport.gather(transport.gather_shards(get_hostname_and_node_rank())[0]))
 
 
 class Processes:
@@ -147,14 +147,14 @@ class Processes:
         self.local: tuple[int, ...] = (same.index(dist.get_rank()),)
         self.shard_group = self._layout.workers[self.local[0]]
         self._groups: dict[tuple[int, ...], Any] = {}
-        self._shards: dict[str, Shards] = {}
+        self._shards: dict[str, ShardAssignment] = {}
         self._peers: dict[str, _RoundPeers] = {}  # of the prepared rounds, by their key
         self._nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
         if groups.rounds is not None:
             self._set_gossip_process_group(groups.rounds)
         self._notes = StatusNotes(self.local[0], f"{next(_serial)}.{self._layout.shard}")
         self._waiter = DeadlineWaiter(self._notes, deadline_seconds, timed=True)
-        self._combine = Combiner()
+        self._combine = WeightedSumCalculator()
         self._background = BackgroundThread()
         self._buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
         self._counter_lock = Lock()
@@ -233,7 +233,7 @@ class Processes:
         others = tuple(j for j in group if j != self.local[0])
         with self._waiter.translate_errors(others, step):
             work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
-        self._add_sent_bytes(ring_traffic_factor(len(group)) * buffer.nbytes)
+        self._add_sent_bytes(compute_ring_traffic_factor(len(group)) * buffer.nbytes)
         self._add_ring_all_reduce_bytes(self.sent_to, group, buffer)
         answer = partial(divide_sum_by_workers, request, buffer, len(group))
         return Pending(
@@ -255,7 +255,9 @@ class Processes:
         answer = partial(sum_received_payloads, request, terms, self._combine)
         return Pending(round, cache(partial(self._wait_for_work, waits, step, payload)), answer)
 
-    def _start_hierarchical_average(self, request: Send, shards: Shards, step: int, bucket: int) -> Pending:
+    def _start_hierarchical_average(
+        self, request: Send, shards: ShardAssignment, step: int, bucket: int
+    ) -> Pending:
         """Start a hierarchical average over two hosts, in which each worker sends only its own slice of the
         payload to the other host.
         """
@@ -282,7 +284,7 @@ class Processes:
     def _add_ring_all_reduce_bytes(self, counts: list[float], group: Sequence[int], tensor: Tensor) -> None:
         following = group[(group.index(self.local[0]) + 1) % len(group)]
         with self._counter_lock:
-            counts[following] += ring_traffic_factor(len(group)) * tensor.nbytes
+            counts[following] += compute_ring_traffic_factor(len(group)) * tensor.nbytes
 
     def _post_messages(self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages) -> Waits:
         """Start the point-to-point receives of ``inbox`` and then the sends of ``outbox``, both ``(worker,
@@ -343,7 +345,7 @@ class Processes:
         CUDA side stream if NCCL sends tensors on the device of ``like``, and otherwise on a thread.
         """
         if self._nccl and (like is None or like.is_cuda):
-            return partial(self._run_stream_wait, on_stream(work))
+            return partial(self._run_stream_wait, run_on_side_stream(work))
         return partial(self._waiter.join, self._background.begin(work), self._list_other_workers())
 
     def average_(self, tensor: Tensor) -> Tensor:
@@ -442,7 +444,7 @@ class Processes:
             self._waiter.close()
             for group in (*self._groups.values(), groups.calls, groups.shards):
                 destroy_group(group)
-            self._groups, self._buffers, self._combine = {}, {}, Combiner()
+            self._groups, self._buffers, self._combine = {}, {}, WeightedSumCalculator()
 
     def _list_other_workers(self) -> tuple[int, ...]:
         return tuple(j for j in range(self.workers) if j != self.local[0])

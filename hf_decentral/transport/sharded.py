@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
-from hf_decentral.topology.shards import Shards
-from hf_decentral.transport.combine import Combiner
+from hf_decentral.topology.shards import ShardAssignment
+from hf_decentral.transport.combine import WeightedSumCalculator
 
 Messages = Sequence[tuple[int, Tensor]]
 """Pairs of a worker and the vector to send to it or receive from it."""
@@ -24,11 +24,11 @@ def compute_shard_length(elements: int, workers: int) -> int:
 
 def average_shards(
     payload: Tensor,
-    shards: Shards,
+    shards: ShardAssignment,
     local_rank: int,
     buffer: Tensor,
     send_and_receive: Swap,
-    combine: Combiner,
+    combine: WeightedSumCalculator,
 ) -> None:
     """Average a vector over the workers of two hosts: reduce-scatter it inside this host, average this
     worker's shard with the other host's, and all-gather the shards inside the host.

@@ -30,7 +30,7 @@ from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.files import read_config_value
 from hf_decentral.timing import measured
-from hf_decentral.timing.planning import TIE_RATIO, pick_best
+from hf_decentral.timing.planning import TIE_RATIO, pick_best_prediction
 from hf_decentral.timing.predict import Prediction
 
 DEFAULT_PLAN = Path(__file__).resolve().parents[1] / "plans" / "planner.yaml"
@@ -131,7 +131,7 @@ def predict_variants(cluster: Path, variants: Sequence[str]) -> tuple[dict[str, 
     methods = list(dict.fromkeys([PLAIN, *(method for *_, method in names if method)]))
     planned = plan(measured.read_cluster_file(cluster), topologies=topologies, averagings=methods)
     rows = {get_variant_name(row): row for row in planned.rows}
-    auto = pick_best([rows[name] for name in variants if rows[name].topology != ALLREDUCE])
+    auto = pick_best_prediction([rows[name] for name in variants if rows[name].topology != ALLREDUCE])
     return {name: rows[name] for name in variants}, get_variant_name(auto)
 
 
@@ -239,7 +239,7 @@ def summarize_results(clusters: dict[str, ClusterResult]) -> dict[str, float]:
 
 def plot_results(clusters: dict[str, ClusterResult], path: Path) -> None:
     """Plot predicted against measured step times, with a colour for each variant."""
-    figure = pictures.figure(6, 6)
+    figure = pictures.create_figure(6, 6)
     axes = figure.subplots()
     everything = [item for checked in clusters.values() for item in checked.variants]
     for variant in dict.fromkeys(item.variant for item in everything):

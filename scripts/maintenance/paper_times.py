@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from rich.table import Table
 
 from hf_decentral import files, pictures, topology
-from hf_decentral.timing.assumed import COMBINE_PASSES, STEP_PASSES, format_lognormal
+from hf_decentral.timing.assumed import COMBINE_PASSES, STEP_PASSES, format_lognormal_spec
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.iteration import Method, simulate_step_time
 from hf_decentral.timing.measured import EQUAL_LAYERS, Measured, Piece, Work
@@ -133,7 +133,7 @@ def build_cluster(assumed: Assumed, compute: float, size: float) -> Measured:
     pair = assumed.pair
     local = 0.0 if assumed.size is None else STEP_PASSES * size / assumed.memory
     cluster = Cluster(
-        format_lognormal(compute, 0.0 if assumed.size is None else assumed.cv),
+        format_lognormal_spec(compute, 0.0 if assumed.size is None else assumed.cv),
         link=assumed.link,
         latency=30e-6,
         hosts=assign_hosts(pair),
@@ -228,7 +228,7 @@ def to_json_row(prediction: Prediction) -> dict[str, Any]:
 def plot_gains(predictions: list[Prediction], path: Path) -> None:
     """Plot the published and predicted gains over the baseline."""
     shown = [prediction for prediction in predictions if prediction.free]
-    figure = pictures.figure(9, 0.35 * len(shown) + 0.8)
+    figure = pictures.create_figure(9, 0.35 * len(shown) + 0.8)
     axes, places = figure.subplots(), range(len(shown))
     published = [100 * (1 - own.assumed.pair.other / own.assumed.pair.baseline) for own in shown]
     model = [100 * (1 - own.other / own.assumed.pair.baseline) for own in shown]

@@ -29,7 +29,7 @@ def show_coding(count: int, height: int, width: int) -> None:
     tiles, other, residual = (torch.randn(count, height, width) for _ in range(3))
     quantizer = Quantizer(4, height, width)
     for mode in ("eager", "compiled"):
-        if mode == "compiled" and not quantizer.fuse([count], tiles.device):
+        if mode == "compiled" and not quantizer.compile_kernels([count], tiles.device):
             return
         unit = seconds(partial(other.add_, tiles))
         encode = seconds(partial(quantizer.encode, tiles, residual)) / unit

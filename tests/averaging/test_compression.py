@@ -20,7 +20,7 @@ from hf_decentral.codecs.base import Codec, Span
 from hf_decentral.codecs.blockwise import Blockwise
 from hf_decentral.codecs.sparse import TopK
 from hf_decentral.engine import decentralize
-from hf_decentral.engine.bucket import Transfer
+from hf_decentral.engine.bucket import BucketTransfer
 from hf_decentral.errors import ParameterError, SettingsError
 from hf_decentral.topology import Topology
 from hf_decentral.topology import build as build_topology
@@ -81,7 +81,7 @@ class Run:
 
     def begin(self, x: Array) -> Run:
         if self.method.prepare is not None:
-            repeated = self.rounds.repeated() or ()
+            repeated = self.rounds.list_repeating_rounds() or ()
             self.method.prepare(torch.from_numpy(x.copy()), repeated, self._layout, self.state)
         return self
 
@@ -89,7 +89,7 @@ class Run:
         """One round."""
         values = torch.from_numpy(x.copy())
         exchange = self.method(values, self.rounds(self._step), self.state)
-        Transfer(exchange, values, self.wire, self._step, 0, self.method.background).result()
+        BucketTransfer(exchange, values, self.wire, self._step, 0, self.method.background).result()
         self._step += 1
         return values.numpy()
 
@@ -482,7 +482,7 @@ def test_powergossip_in_half_precision_is_computed_in_single() -> None:
     assert state[f"directions {ring(0).key}"].dtype == torch.float32
     before = (x[1] - x[0]).float().norm()
     for step in range(40):
-        Transfer(method(x, ring(0), state), x, Memory(2), step, 0, True).result()
+        BucketTransfer(method(x, ring(0), state), x, Memory(2), step, 0, True).result()
     assert (x[1] - x[0]).float().norm() < 0.02 * before
 
 

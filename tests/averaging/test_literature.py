@@ -21,7 +21,7 @@ def g(x):
 
 
 def engine(name, rates=RATES, gradient=g):
-    algorithm = algorithms.build(name).using(averaging="dadam3(0.5)" if name == "dadam3" else None)
+    algorithm = algorithms.build(name).with_settings(averaging="dadam3(0.5)" if name == "dadam3" else None)
     x = torch.ones(N, SIZE, dtype=torch.float64, requires_grad=True)
     optimizer = decentralize(torch.optim.SGD([x]), transport=Memory(N), **algorithm.to_arguments("ring"))
     for _, lr in rates:
@@ -169,7 +169,7 @@ def test_the_mean_of_ssd_sgd_moves_by_true_gradients_only(how):
 
 def test_dreamddp_with_more_fragments_still_takes_the_whole_mean():
     x = torch.zeros(N, SIZE, dtype=torch.float64, requires_grad=True)
-    how = algorithms.build("dreamddp").using(averaging="blend(8)").to_arguments("ring")
+    how = algorithms.build("dreamddp").with_settings(averaging="blend(8)").to_arguments("ring")
     optimizer = decentralize(torch.optim.SGD([x], lr=1), transport=Memory(N), **how)
     x.grad = -torch.from_numpy(CENTRE)
     optimizer.step()
@@ -232,7 +232,7 @@ def test_bad_settings_are_refused(method, setting):
     ],
 )
 def test_arguments_that_are_left_out_are_the_algorithms_own(given, meant):
-    assert algorithms.build("dasgd").using(averaging=given).averaging == meant
+    assert algorithms.build("dasgd").with_settings(averaging=given).averaging == meant
 
 
 def test_spaces_in_a_method_do_not_make_it_another_one_on_resume():

@@ -136,10 +136,10 @@ def test_a_codec_beside_the_algorithm_is_short_for_its_method(name):
     for given in ("int4", f"{name}(int4)"):
         assert resolve_settings({"algorithm": name, "averaging": given}, {}).averaging == f"{name}(int4)"
     assert resolve_settings({"algorithm": name}, {"DECENTRAL_AVERAGING": "int4"}).averaging == name
-    tuned = algorithms.build(name).using(averaging=f"{name}(int8, 1, 0.5)")
-    assert tuned.using(averaging="int4; *.b: own").averaging == f"{name}(int4, 1, 0.5); *.b: own"
+    tuned = algorithms.build(name).with_settings(averaging=f"{name}(int8, 1, 0.5)")
+    assert tuned.with_settings(averaging="int4; *.b: own").averaging == f"{name}(int4, 1, 0.5); *.b: own"
     with pytest.raises(SettingsError, match="one of int4, int8"):
-        tuned.using(averaging="top_k")
+        tuned.with_settings(averaging="top_k")
     short, written_out, plain = (
         simulate("quadratic", name, workers=3, steps=8, period=2, averaging=given).points[-1].loss
         for given in ("int4", f"{name}(int4)", name)

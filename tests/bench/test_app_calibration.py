@@ -13,7 +13,7 @@ import pytest
 from hf_decentral.bench import app
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.timing.iteration import Method, simulate_timing
+from hf_decentral.timing.iteration import Method, simulate_step_breakdown
 from hf_decentral.timing.measured import Measured, read_cluster_file
 from hf_decentral.topology import build
 from tests.bench.hosts import left_by_ended, shaped
@@ -61,7 +61,7 @@ def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
     assert len(result.work.shapes) == 16 and "allreduce+int1" in output
     assert result.about["backend"] == "gloo" and result.about["messages"]["link"]
     # What it is for: both directions at once of 2 MB at 200 Mbit/s cannot be shorter than this.
-    pairs = simulate_timing(result, Method(build("ring", 2), order="awc", bucket_bytes=4e6))
+    pairs = simulate_step_breakdown(result, Method(build("ring", 2), order="awc", bucket_bytes=4e6))
     assert pairs.step_seconds > 0.08
     assert not left_by_ended()
 

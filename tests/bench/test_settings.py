@@ -9,7 +9,7 @@ from typer._click.exceptions import NoSuchOption
 
 from hf_decentral.bench.settings import BenchmarkSettings, CalibrationSettings, WorkloadSettings
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import split
+from hf_decentral.names import split_outside_parentheses
 from tests.bench.typed import read
 
 BENCH, CALIBRATE = "bench", "calibrate"
@@ -40,7 +40,7 @@ def test_the_old_names_of_flags():
 
 
 def test_a_list_is_split_at_its_own_commas_only():
-    assert split("none, ddp,every(8, ring),then(complete, 5, every(2, aer))") == [
+    assert split_outside_parentheses("none, ddp,every(8, ring),then(complete, 5, every(2, aer))") == [
         "none",
         "ddp",
         "every(8, ring)",

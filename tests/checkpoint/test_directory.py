@@ -31,7 +31,11 @@ def write(directory, number, name=MANIFEST, **content):
 def test_lists_numbered_folders_in_numeric_order(tmp_path, prefix, digits, name):
     root = tmp_path / "run [1]"
     directory = CheckpointDir(root, prefix)
-    assert directory.list_all() == {} and directory.find_latest() is None and directory.list_slots() == []
+    assert (
+        directory.list_all() == {}
+        and directory.find_latest() is None
+        and directory.list_host_directories() == []
+    )
     (root / name).mkdir(parents=True)
     nine = write(directory, 9)
     (root / f"{prefix}best").mkdir()
@@ -70,12 +74,18 @@ def test_latest_on_all_ranks_comes_from_one_save(tmp_path):
 
 def test_slots_are_searched_only_on_request_and_the_caller_wins_a_tie(tmp_path):
     directory = CheckpointDir(tmp_path, RUN_FOLDER_PREFIX)
-    slot = directory.get_slot(1)
+    slot = directory.get_host_directory(1)
     outside, inside = write(directory, 4), write(slot, 4)
     assert inside == tmp_path / "slot-1/checkpoints/step_4"
-    assert directory.find_latest(*directory.list_slots()) == outside and slot.find_latest(directory) == inside
-    newer = write(directory.get_slot(0), 10)
-    assert directory.find_latest(*directory.list_slots()) == newer and directory.find_latest() == outside
+    assert (
+        directory.find_latest(*directory.list_host_directories()) == outside
+        and slot.find_latest(directory) == inside
+    )
+    newer = write(directory.get_host_directory(0), 10)
+    assert (
+        directory.find_latest(*directory.list_host_directories()) == newer
+        and directory.find_latest() == outside
+    )
 
 
 @pytest.mark.parametrize(
@@ -94,5 +104,5 @@ def test_make_room_leaves_space_for_one_more(tmp_path, limit, left):
     directory = CheckpointDir(tmp_path, ACCELERATE_PREFIX)
     for number in (8, 9, 10):
         write(directory, number)
-    directory.make_room(limit)
+    directory.delete_oldest_to_make_room(limit)
     assert list(directory.list_all()) == left

@@ -21,9 +21,9 @@ from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint import preemption
-from hf_decentral.checkpoint.folder import CheckpointWriter, is_complete, lacks_mean
+from hf_decentral.checkpoint.folder import CheckpointWriter, is_complete, lacks_averaged_weights
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.engine.handler import gather_world
+from hf_decentral.engine.handler import gather_from_all_ranks
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.transport import Pending
 from hf_decentral.transport.combine import copy_own_payload
@@ -131,7 +131,9 @@ def stop_and_resume(folder, **how):
     whole.train()
     replicas = stop(folder, **how)
     checkpoint = Path(folder, f"checkpoint-{STOP}")
-    assert is_complete(checkpoint) and lacks_mean(checkpoint) == (how.get("topology") != "allreduce")
+    assert is_complete(checkpoint) and lacks_averaged_weights(checkpoint) == (
+        how.get("topology") != "allreduce"
+    )
     again = build(folder, seed=0 if how.get("lora") else 1, **how)
     again.train(True)
     assert torch.equal(weights(again.model), weights(whole.model)), how
@@ -165,7 +167,7 @@ def due_work_is_postponed():
     stop_and_resume("due", **due, load_best_model_at_end=True)
     saved, whole = (load_file(f"{name}/checkpoint-{STOP}/model.safetensors") for name in ("due", "due-whole"))
     assert all(torch.equal(saved[name], whole[name]) for name in whole)
-    assert not lacks_mean(Path("due", f"checkpoint-{STOP}"))
+    assert not lacks_averaged_weights(Path("due", f"checkpoint-{STOP}"))
     stop_and_resume("epoch", per_device_train_batch_size=4, eval_strategy="epoch")
 
 
@@ -175,7 +177,7 @@ def a_killed_rewrite_is_recovered():
     for name, resume in (("killed", "auto"), ("named", f"named/checkpoint-{STOP}")):
         stop(name, **due)
         CheckpointWriter(
-            Path(name, f"checkpoint-{STOP}"), dist.get_rank(), gather_world, in_place=True
+            Path(name, f"checkpoint-{STOP}"), dist.get_rank(), gather_from_all_ranks, in_place=True
         ).open()
         trainer = build(name, seed=1, **due)
         trainer.train(resume)
@@ -196,7 +198,7 @@ def another_topology_leaves_the_checkpoint_intact():
         assert before == {path.name: path.read_bytes() for path in folder.iterdir()}
     build("other", **due, topology="allreduce").train()  # a new run overwrites it with a stock checkpoint
     dist.barrier()
-    assert is_complete(folder) and not lacks_mean(folder) and not list(folder.glob("decentral*"))
+    assert is_complete(folder) and not lacks_averaged_weights(folder) and not list(folder.glob("decentral*"))
 
 
 def it_is_never_taken_for_the_mean():

@@ -24,9 +24,9 @@ from hf_decentral.errors import DataError, LaunchError, SettingsError
 from hf_decentral.experiments.catalog import find_bundled_file
 from hf_decentral.experiments.compare import compare, describe_outcomes, time_to_loss
 from hf_decentral.experiments.launchers import LocalLauncher
-from hf_decentral.experiments.plots import plot
+from hf_decentral.experiments.plots import plot_comparison
 from hf_decentral.experiments.results import FinishedRun, read_last_step, read_run
-from hf_decentral.experiments.tables import table
+from hf_decentral.experiments.tables import build_comparison_table
 from tests.warm import PYTHON
 
 FOLDERS = ("allreduce", "allreduce_bf16", "allreduce_int4", "aer")
@@ -131,7 +131,7 @@ def test_the_verdict_compares_finished_runs():
         "worse ends 5.0 % above base's loss in the same time",
     ]
     assert describe_outcomes(runs[:1]) == []
-    assert [column._cells[1].plain for column in table(runs).columns] == [
+    assert [column._cells[1].plain for column in build_comparison_table(runs).columns] == [
         *("  against the baseline", "", "level", "+5.0 %", "level", "-25.0 %")
     ]
 
@@ -142,7 +142,7 @@ def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypa
     runs = [run("base", [6.0, 4.0], topology="allreduce")]
     runs += [run(name, [5.0, 3.9], topology="aer", averaging="int4") for name in ("one", "two")]
     compare(runs)
-    plot(runs, tmp_path / "a.png", "somewhere")
+    plot_comparison(runs, tmp_path / "a.png", "somewhere")
     (figure,) = drawn
     assert figure.get_suptitle() == "one ends 2.5 % below base's loss in the same time"
     assert figure.get_supxlabel() == "somewhere"
@@ -261,7 +261,7 @@ def test_a_picture_that_cannot_be_written(tmp_path: Path):
     runs = [run("x", [2.0])]
     compare(runs)
     with pytest.raises(SettingsError, match="cannot be written"):
-        plot(runs, tmp_path / "a.nosuchkind")
+        plot_comparison(runs, tmp_path / "a.nosuchkind")
 
 
 def test_the_released_command_and_train_still_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -187,5 +187,5 @@ def test_a_failure_does_not_quote_an_earlier_attempt():
     log = Path("log.txt")
     log.write_text("old cause\nfailed (exitcode: 1)\n")
     with pytest.raises(LaunchError, match="new cause") as caught:
-        launchers.prepare(["-c", "raise SystemExit('new cause')"], log)
+        launchers.run_data_preparation(["-c", "raise SystemExit('new cause')"], log)
     assert "old cause" not in str(caught.value)

@@ -40,7 +40,7 @@ def test_every_row_and_column_keeps_its_precision_and_zeros_stay(bits, error):
 def test_compiled_kernels_run_on_another_thread_and_return_the_eager_bits():
     codec = Quantizer(4, 40, 24)
     eager = round_trip(codec)
-    assert codec.fuse([50], CPU)
+    assert codec.compile_kernels([50], CPU)
 
     def profiled():
         with torch.autograd.profiler.profile() as profile:
@@ -58,6 +58,6 @@ def test_a_compiler_that_computes_something_else_is_not_used(monkeypatch, caplog
     monkeypatch.setattr(torch, "compile", lambda function, **_: lambda *args: 2 * function(*args))
     codec = Quantizer(4, 40, 24)
     eager = round_trip(codec)
-    assert not codec.fuse([5], CPU) and not codec.fuse([5], CPU)
+    assert not codec.compile_kernels([5], CPU) and not codec.compile_kernels([5], CPU)
     assert caplog.text.count("without torch.compile") == 1
     torch.testing.assert_close(round_trip(codec), eager, rtol=0, atol=0)

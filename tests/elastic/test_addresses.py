@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.bench.drill.cluster import _Network
+from hf_decentral.bench.drill.cluster import _PartitionableNetwork
 from hf_decentral.elastic.lighthouse import serve
 from hf_decentral.errors import LaunchError
 from tests import processes
@@ -58,7 +58,7 @@ def _host(rank, namespaces, first_address):
 @needs_namespaces
 @pytest.mark.processes
 def test_a_host_on_loopback_moves_to_the_network_of_the_others_or_is_refused_alone():
-    with _Network(["1gbit"] * 3) as network:
+    with _PartitionableNetwork(["1gbit"] * 3) as network:
         paths = [network.path(host) for host in range(3)]
         (first,), (second, one), (third, other) = processes.run(
             3, _host, paths, network.address(0), timeout=150

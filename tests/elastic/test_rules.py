@@ -21,7 +21,7 @@ from hf_decentral.engine.handler import SyncConfig
 from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.plugin.dealing import shard_dataset
 from hf_decentral.plugin.elastic import make_handler
-from hf_decentral.plugin.loop import step_batches
+from hf_decentral.plugin.loop import iterate_step_batches
 
 OLD, NEW = [4, 4, "group"], [5, 5, "group"]
 STORES = [f"192.0.2.{slot}:1" for slot in range(3)]
@@ -128,7 +128,7 @@ def test_a_returning_host_continues_the_shuffled_order(processes):
 
     def rows(loader, start, seeds):
         first_seed = partial(seeds.setdefault, 0)
-        return [int(batch) for _, (batch,) in step_batches(loader, range(start, 30), 1, first_seed)]
+        return [int(batch) for _, (batch,) in iterate_step_batches(loader, range(start, 30), 1, first_seed)]
 
     whole = rows(used := loader(), 0, seeds := {})
     assert whole[:10] != whole[10:20]

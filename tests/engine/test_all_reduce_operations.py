@@ -34,7 +34,7 @@ def counted(rank, code):
         dist.init_process_group("fake", rank=1, world_size=hosts, store=FakeStore())
         coded = QuantizedAllReduce(code)
         wrapper = {"parameters_to_ignore": (), "process_group": dist.group.WORLD, "bucket_bytes_cap": 0}
-        coded.follow(SimpleNamespace(module=model, **wrapper))
+        coded.prepare_ddp_model(SimpleNamespace(module=model, **wrapper))
         with Operations() as seen:
             coded.reduce(bucket)
         results[hosts] = seen.total, 8 * coded.sent_bytes / (2 * (hosts - 1) / hosts) / len(buffer)

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.codecs.tiles import bits_per_number, split_into_chunks
+from hf_decentral.codecs.tiles import compute_bits_per_element, split_into_chunks
 from hf_decentral.engine.all_reduce import mean_in_codes
 from hf_decentral.engine.reduction import Reduction, SimulatedAllReduce
 from hf_decentral.errors import SettingsError
-from hf_decentral.transport.collectives import Position
+from hf_decentral.transport.collectives import WorkerPosition
 from tests.engine.test_all_reduce_faults import noise
 
 
@@ -102,7 +102,7 @@ def test_a_spike_does_not_return_after_a_resume_in_other_bits(code):
 
 @pytest.mark.parametrize("shape", [(8, 768), (768, 16), (64, 3, 3, 3), (768,), (4, 4)])
 def test_tensors_for_which_factors_do_not_pay_take_more_bits(shape):
-    assert bits_per_number({"w": shape}, 4, 1) == bits_per_number({"w": shape}, 4, 4)
+    assert compute_bits_per_element({"w": shape}, 4, 1) == compute_bits_per_element({"w": shape}, 4, 4)
 
 
 def test_the_released_function_for_flat_gradients_keeps_its_residuals():
@@ -114,4 +114,4 @@ def test_the_released_function_for_flat_gradients_keeps_its_residuals():
 
 def test_one_and_two_bits_are_refused_on_apples_gpus():
     with pytest.raises(SettingsError, match="int1.*mps"):
-        Reduction({"weight": [256, 256]}, 1, Position(0, 2), torch.device("mps"))
+        Reduction({"weight": [256, 256]}, 1, WorkerPosition(0, 2), torch.device("mps"))

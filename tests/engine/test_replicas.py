@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from hf_decentral.engine.replicas import compute_fingerprints, find_drift, is_check_due
+from hf_decentral.engine.replicas import compute_fingerprints, find_drift, is_replica_check_due
 
 
 def drift(first, *others):
@@ -44,4 +44,4 @@ def test_weights_that_are_not_finite_differ_only_from_finite_ones():
 
 
 def test_replicas_are_checked_early_and_then_regularly():
-    assert [step for step in range(601) if is_check_due(step)] == [10, 50, 100, 200, 400, 600]
+    assert [step for step in range(601) if is_replica_check_due(step)] == [10, 50, 100, 200, 400, 600]

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.averaging.rules import Rule, is_worker_local, parse_rules
+from hf_decentral.averaging.rules import AveragingRule, is_worker_local, parse_rules
 from hf_decentral.engine import averaged
 from hf_decentral.engine.attach import replan
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
@@ -181,7 +181,11 @@ def test_rules_are_read() -> None:
     assert parse_rules("int4") == ("int4", ())
     assert parse_rules("int4; a.*: own; B: every( 8 );c : every(2, top_k(0.1, 0.2));") == (
         "int4",
-        (Rule("a.*", "int4", 0), Rule("B", "int4", 8), Rule("c", "top_k(0.1, 0.2)", 2)),
+        (
+            AveragingRule("a.*", "int4", 0),
+            AveragingRule("B", "int4", 8),
+            AveragingRule("c", "top_k(0.1, 0.2)", 2),
+        ),
     )
 
 

@@ -88,7 +88,7 @@ def test_a_gap_that_every_seed_shows_is_not_level(tmp_path):
 def test_the_link_is_related_to_a_real_cluster(tmp_path, link, expected):
     groups = [("a", [gpt2(tmp_path / "a", [2.0], topology="allreduce", workers=4)])]
     report.write_experiment_index(tmp_path, groups, about="", link=link, computed=False, with_paper=False)
-    sentence = report.load([tmp_path]).as_dict()["similar_cluster"]
+    sentence = report.load_comparison([tmp_path]).as_dict()["similar_cluster"]
     assert expected in sentence if expected else sentence is None
 
 
@@ -101,16 +101,18 @@ def test_an_index_of_an_earlier_release_opens(tmp_path):
         "methods": [{"label": "A", "runs": ["a"]}],
     }
     (tmp_path / report.INDEX).write_text(json.dumps(index))
-    assert report.load([tmp_path]).as_dict()["methods"][0]["val_loss"]["mean"] == 2.0
+    assert report.load_comparison([tmp_path]).as_dict()["methods"][0]["val_loss"]["mean"] == 2.0
 
 
 def test_one_note_names_all_runs_without_meteor(tmp_path):
-    (note,) = report.load([translation(tmp_path / name, 0.1) for name in "ab"]).notes
+    (note,) = report.load_comparison([translation(tmp_path / name, 0.1) for name in "ab"]).notes
     assert note.startswith("METEOR is missing for a, b:")
 
 
 def test_a_diverged_baseline_sets_no_target(tmp_path):
-    comparison = report.load([gpt2(tmp_path / "a", [6.0, float("nan")]), gpt2(tmp_path / "b", [5.0])])
+    comparison = report.load_comparison(
+        [gpt2(tmp_path / "a", [6.0, float("nan")]), gpt2(tmp_path / "b", [5.0])]
+    )
     assert "cannot be compared" in describe_outcomes(comparison.methods)[0]
     json.dumps(comparison.as_dict(), allow_nan=False)
 
@@ -138,7 +140,7 @@ def test_runs_that_differ_get_a_warning(tmp_path, part, key):
     moved = gpt2(tmp_path / "moved", [2.0], identity={part: "1"}, settings={key: "b"})
     edited = gpt2(tmp_path / "edited", [2.0], identity={part: "2"}, settings={key: "a"})
     released = gpt2(tmp_path / "released", [2.0], settings={key: "b"})
-    assert report.load([first, moved, edited, released]).mismatches == [
+    assert report.load_comparison([first, moved, edited, released]).mismatches == [
         f"edited and first differ in {part} (2 against 1)",
         f"released and first differ in {part} ({key}=b against {key}=a)",
     ]
@@ -148,7 +150,7 @@ def test_bleu_p_value_is_that_of_sacrebleus_command(tmp_path):
     folders = [translation(tmp_path / "a", 0.2), translation(tmp_path / "b", 0.21)]
     command = [sys.executable, "-m", "sacrebleu", folders[0] / "references.txt", "--paired-bs", "-f", "text"]
     output = subprocess.check_output([*command, "-i", *(f / "predictions.txt" for f in folders)], text=True)
-    p = report.load(folders).methods[1].mean("bleu_p_value")
+    p = report.load_comparison(folders).methods[1].mean("bleu_p_value")
     assert p > 0.01 and f"p = {p:.4f}" in output
 
 
@@ -156,7 +158,7 @@ def test_worse_translations_are_significant_and_equal_ones_are_not(tmp_path):
     small_wordnet.unpacked(tmp_path / "nltk_data")
     scored = {"meteor": 0.5, "settings": {"wordnet": str(tmp_path / "nltk_data")}}
     folders = [translation(tmp_path / str(k), errors, **scored) for k, errors in enumerate((0.1, 0.1, 0.5))]
-    _, equal, worse = report.load(folders).methods
+    _, equal, worse = report.load_comparison(folders).methods
     for key in ("bleu_p_value", "meteor_p_value"):
         assert equal.mean(key) == 1
         assert worse.mean(key) == 1 / 1001
@@ -167,7 +169,7 @@ def test_noise_in_sentence_scores_is_not_significant():
 
 
 def test_other_test_sentences_are_not_paired(tmp_path):
-    comparison = report.load(
+    comparison = report.load_comparison(
         [translation(tmp_path / "a", 0), translation(tmp_path / "b", 0, REFERENCES[::-1])]
     )
     assert "test sentences" in comparison.notes[0]
@@ -180,8 +182,8 @@ def test_published_figures_stand_only_beside_the_same_method(tmp_path):
         gpt2(tmp_path / "adam", [3.0], topology="aer", optim="adamw"),
         gpt2(tmp_path / "int4", [3.0], topology="allreduce", averaging="int4", optim="adamw"),
     ]
-    assert {method.label for method, _ in paper.match_published_results(report.load(folders).methods)} == {
-        "same"
-    }
+    assert {
+        method.label for method, _ in paper.match_published_results(report.load_comparison(folders).methods)
+    } == {"same"}
     differences = "\n".join(paper.list_differences_from_paper(read_run(folders[0])))
     assert "steps: 1 (paper: 600000)" in differences and "n_layer" not in differences

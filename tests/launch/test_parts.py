@@ -126,11 +126,11 @@ def test_a_dry_run_with_elastic_names_the_lighthouse_and_the_slots(typed):
     ],
 )
 def test_the_default_yields_to_whatever_is_named(monkeypatch, tmp_path, named, in_script, expected):
-    from hf_decentral.trainer.arguments import DecentralizedTrainingArguments, resolve_arguments
+    from hf_decentral.trainer.arguments import DecentralizedTrainingArguments, resolve_training_settings
 
     for name, value in settings.make_settings_environment(named).items():
         monkeypatch.setenv(name, value)
-    run = resolve_arguments(DecentralizedTrainingArguments(output_dir=str(tmp_path), **in_script))
+    run = resolve_training_settings(DecentralizedTrainingArguments(output_dir=str(tmp_path), **in_script))
     assert (run.topology, run.averaging) == expected
 
 

@@ -10,7 +10,7 @@ from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import TABLE, build
-from hf_decentral.simulator.event_rules import parse_rule
+from hf_decentral.simulator.event_rules import parse_async_rule
 
 
 @pytest.mark.parametrize("name", TABLE)
@@ -18,8 +18,8 @@ def test_its_parts_exist(name: str) -> None:
     algorithm = build(name)
     assert table.list_settings(algorithm.optimizer) >= set(algorithm.settings)
     by_events = algorithm.alone and algorithm.averaging != "plain"
-    (parse_rule if by_events else averaging.build)(algorithm.averaging)
-    topology.build(algorithm.rounds("ring"), 8)
+    (parse_async_rule if by_events else averaging.build)(algorithm.averaging)
+    topology.build(algorithm.format_topology("ring"), 8)
     assert algorithm.summary
     assert "arXiv" in algorithm.source
 
@@ -42,27 +42,31 @@ def test_a_misspelt_name_is_answered_with_the_nearest() -> None:
 
 
 def test_another_period() -> None:
-    assert build("ldsgd").every(8).rounds("aer") == "every(8, aer)"
-    assert build("ldsgd").every(None) == build("ldsgd")
+    assert build("ldsgd").with_period(8).format_topology("aer") == "every(8, aer)"
+    assert build("ldsgd").with_period(None) == build("ldsgd")
     with pytest.raises(SettingsError, match="period=0"):
-        build("ldsgd").every(0)
+        build("ldsgd").with_period(0)
     with pytest.raises(SettingsError, match=r"(?s)algorithm='dpsgd'.*every\(8, ...\)"):
-        build("dpsgd").every(8)
+        build("dpsgd").with_period(8)
     with pytest.raises(SettingsError, match="always averages on 'complete'"):
-        build("dc_s3gd").every(8)
+        build("dc_s3gd").with_period(8)
 
 
 def test_an_algorithm_stays_what_it_is() -> None:
-    assert build("dpsgd").using("awc", "int8").averaging == "int8"
-    assert build("choco").using(averaging="choco(int8, 0.5)").averaging == "choco(int8, 0.5)"
-    assert build("slowmo").using(averaging="slowmo") == build("slowmo").using() == build("slowmo")
+    assert build("dpsgd").with_settings("awc", "int8").averaging == "int8"
+    assert build("choco").with_settings(averaging="choco(int8, 0.5)").averaging == "choco(int8, 0.5)"
+    assert (
+        build("slowmo").with_settings(averaging="slowmo")
+        == build("slowmo").with_settings()
+        == build("slowmo")
+    )
     for name, other in (("slowmo", "int8"), ("gradient_tracking", "plain"), ("choco", "deepsqueeze(int8)")):
         with pytest.raises(SettingsError, match=rf"(?s)algorithm='{name}'.*xpected '{name}'"):
-            build(name).using(averaging=other)
+            build(name).with_settings(averaging=other)
 
 
 def test_pairs_without_a_global_step_have_one_way_to_average() -> None:
-    assert build("ad_psgd").using("atc", "plain") == build("ad_psgd")
+    assert build("ad_psgd").with_settings("atc", "plain") == build("ad_psgd")
     for given in ({"order": "awc"}, {"averaging": "int8"}):
         with pytest.raises(SettingsError, match=f"{next(iter(given))}=.*'ad_psgd'"):
-            build("ad_psgd").using(**given)
+            build("ad_psgd").with_settings(**given)

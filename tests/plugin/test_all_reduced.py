@@ -79,7 +79,7 @@ def test_what_does_not_go_together_is_refused_before_training() -> None:
         accelerate.prepare(nn.Linear(2, 2))
     sparse = nn.Sequential(nn.Linear(1, 1), nn.Embedding(3, 2, sparse=True))
     with pytest.raises(ParameterError, match=r"'1'.*sparse"):
-        QuantizedAllReduce.follow(Mock(), SimpleNamespace(module=sparse))
+        QuantizedAllReduce.prepare_ddp_model(Mock(), SimpleNamespace(module=sparse))
     sharded = accelerator()
     sharded.state.distributed_type = DistributedType.FSDP
     sharded.state.fsdp_plugin = SimpleNamespace(fsdp_version=1)

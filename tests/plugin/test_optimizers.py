@@ -11,7 +11,7 @@ from torch import nn
 
 from hf_decentral.errors import DecentralizedError, ParameterError, SettingsError
 from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
-from hf_decentral.optimizers.table import OPTIMIZERS, build, decay_groups, list_settings, names
+from hf_decentral.optimizers.table import OPTIMIZERS, build, list_settings, make_weight_decay_groups, names
 
 
 class Small(nn.Module):
@@ -139,16 +139,16 @@ def test_unknown_settings_and_values_are_refused():
 
 def test_decay_groups():
     model = small()
-    decayed, plain = decay_groups(model, 0.3)
+    decayed, plain = make_weight_decay_groups(model, 0.3)
     assert {p.ndim for p in decayed["params"]} == {2}
     assert {p.ndim for p in plain["params"]} == {1}
     assert decayed["weight_decay"] == 0.3
     model.norm.requires_grad_(False)
     model.hidden.bias.requires_grad_(False)
-    assert len(decay_groups(model, 0.3)) == 1
+    assert len(make_weight_decay_groups(model, 0.3)) == 1
     model.requires_grad_(False)
     with pytest.raises(ParameterError, match="Small has no parameter"):
-        decay_groups(model, 0.3)
+        make_weight_decay_groups(model, 0.3)
 
 
 def test_muon_takes_the_hidden_matrices_only():

@@ -19,17 +19,17 @@ from torch import nn
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.checkpoint.disks import announce_disks
+from hf_decentral.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.engine import reduction
-from hf_decentral.engine.tally import Faults, Totals
+from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.errors import MismatchError
 from hf_decentral.plugin import report
 from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.run import plain_loop
 from hf_decentral.run.plain_loop import PlainLoop
-from hf_decentral.transport.collectives import Position
+from hf_decentral.transport.collectives import WorkerPosition
 from hf_decentral.transport.link_test import Link
 from tests.plugin.loops import accelerator
 from tests.processes import run
@@ -74,7 +74,7 @@ def test_the_start_line(settings, sizes, sentence):
 
 def lines(waited, link, sent=1.25e6, averaged=0.0, **more):
     """Steps of 1 s on two hosts, where DDP would send 8 Mbit."""
-    totals = Totals(11, 10.0, waited, sent, 1e7, averaged_bytes=averaged)
+    totals = TrainingTotals(11, 10.0, waited, sent, 1e7, averaged_bytes=averaged)
     measured = RunSummary("host", [[totals]] * 2, {0: 0.3, 1: 0.6}, {0: "a", 1: "b"}, link, **more)
     return format_report(measured, compute_run_metrics(measured))
 
@@ -89,7 +89,7 @@ def test_the_verdict_claims_only_what_the_bounds_allow():
     # 1 ms of transfer does not explain a wait of 400 ms, so DDP may have that wait too.
     assert "600 ms to 1.01 s on this link: this run was not faster" in lines(4.0, Link(1e9, False))
     assert "this run was not faster than DDP" in lines(0.1, Link(1e9, False))
-    text = lines(4.0, Link(1e9, True), faults=Faults(2, 1, 0, 12.0))
+    text = lines(4.0, Link(1e9, True), faults=HostFaultCounts(2, 1, 0, 12.0))
     for part in (
         "125 kB per host",
         "8.0 times as much",
@@ -112,16 +112,16 @@ def test_what_is_not_known_is_left_out():
 
 
 def test_the_final_model_is_announced_where_it_goes(caplog):
-    announce_disks("each", 2, on_each_host=True)
+    warn_if_disks_not_shared("each", 2, on_each_host=True)
     assert "The final model is saved on every host." in caplog.text
 
 
 def test_compiling_the_quantizer_is_announced_once(caplog, monkeypatch):
     monkeypatch.setattr(reduction, "_compile_quantizer", lambda *_: True)  # tests/codecs runs the compiler
-    reduction._announce_compiling.cache_clear()
+    reduction._log_compilation_notice.cache_clear()
     for _ in range(2):
         reduction.Reduction(
-            {"weight": [512, 512]}, 4, Position(0, 2), torch.device("cpu")
+            {"weight": [512, 512]}, 4, WorkerPosition(0, 2), torch.device("cpu")
         ).compile_quantizers()
     assert caplog.text.count("Compiling the quantizer") == 1
 

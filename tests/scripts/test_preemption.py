@@ -7,7 +7,7 @@ import time
 import psutil
 
 from hf_decentral.bench.launch import reserve_port
-from hf_decentral.checkpoint.folder import lacks_mean, read_manifest
+from hf_decentral.checkpoint.folder import lacks_averaged_weights, read_manifest
 from hf_decentral.experiments.results import read_last_step
 from tests.scripts.launches import ROOT, finish, lines, start, torchrun
 from tests.warm import PYTHON
@@ -75,5 +75,7 @@ def test_gossip_stops_before_a_due_validation_and_one_worker_resumes_from_the_me
         assert read_last_step(output) >= stopped + 2, text
         stopped = read_last_step(output)
         folder = output / "checkpoints" / f"step_{stopped:08d}"
-        assert read_manifest(folder)["workers"] == processes and lacks_mean(folder) == (processes == 2)
+        assert read_manifest(folder)["workers"] == processes and lacks_averaged_weights(folder) == (
+            processes == 2
+        )
     assert [line["step"] for line in lines(output)] == list(range(1, stopped + 1))

@@ -13,7 +13,7 @@ import torch
 import yaml
 from transformers import AutoTokenizer, GPT2LMHeadModel
 
-from hf_decentral.config.settings import Given
+from hf_decentral.config.settings import SettingsKwargs
 from hf_decentral.experiments.recipe import parse
 from tests.scripts.launches import CONFIGS, ROOT, accelerate, lines, run, script, torchrun
 from tests.warm import PYTHON
@@ -92,7 +92,7 @@ def test_recipes_hold_flags_only(path: Path) -> None:
 
 def test_every_setting_of_the_plugin_is_a_flag() -> None:
     flags = {field.name for field in fields(script().Settings)}
-    assert flags >= set(Given.__annotations__) >= {"algorithm", "join_timeout"}
+    assert flags >= set(SettingsKwargs.__annotations__) >= {"algorithm", "join_timeout"}
 
 
 def test_the_paper_s_form_of_the_model_and_the_same_weights_under_either_launcher(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Problem, problems
 from hf_decentral.simulator.lockstep import Simulation, build_gossip_plan, make_decentralize_arguments
-from hf_decentral.simulator.results import Setup, make_optimizer_factory
+from hf_decentral.simulator.results import SimulationSettings, make_optimizer_factory
 from hf_decentral.simulator.shards import split_samples
 from tests.processes import run
 
@@ -36,11 +36,13 @@ def poisoned() -> Problem:
     return replace(given, train=(inputs, given.train[1]))
 
 
-def setup(name: str, topology: str, whole: bool = True) -> Setup:
+def setup(name: str, topology: str, whole: bool = True) -> SimulationSettings:
     algorithm = algorithms.build(name)
-    rare = algorithm.every(PERIOD if algorithm.period > 1 else None)  # so that rounds come in a few steps
+    rare = algorithm.with_period(
+        PERIOD if algorithm.period > 1 else None
+    )  # so that rounds come in a few steps
     given = problem() if whole else poisoned()
-    return Setup(given, rare, topology, WORKERS, 3, seed=2, skew=0.3, skip=not whole)
+    return SimulationSettings(given, rare, topology, WORKERS, 3, seed=2, skew=0.3, skip=not whole)
 
 
 def fitting(topology: str) -> list[str]:

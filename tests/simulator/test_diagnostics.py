@@ -11,16 +11,16 @@ from hf_decentral.cli.app import build_app
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers.algorithms import build
 from hf_decentral.simulator import Problem, problems, simulate
-from hf_decentral.simulator.deadline import with_deadline
+from hf_decentral.simulator.deadline import apply_compute_deadline
 from hf_decentral.simulator.diagnostics import measure_diagnostics
 from hf_decentral.simulator.lockstep import Simulation
-from hf_decentral.simulator.results import Setup
+from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.timing import Cluster
 
 
 def power(n, inputs):
     model, data = torch.nn.Linear(1, 1, bias=False).double(), (inputs.double()[:, None], inputs)
-    return Setup(
+    return SimulationSettings(
         Problem("power", model, lambda y, _: (y**n).mean() / n, data, data), build("dpsgd"), "ring", 3, 6
     )
 
@@ -49,7 +49,7 @@ def test_diagnostics_do_not_change_the_run(name):
 def test_a_deadline_cuts_batches_and_the_step_short():
     setup = power(1, torch.arange(90.0))
     setup = replace(setup, algorithm=replace(setup.algorithm, deadline=True))
-    run = Simulation(setup, cluster=with_deadline(Cluster("0.1", slow={1: 3, 2: 7}), None, setup))
+    run = Simulation(setup, cluster=apply_compute_deadline(Cluster("0.1", slow={1: 3, 2: 7}), None, setup))
     run.compute_train_loss()
     samples = run.gradients.draw_sample_indices(0).double()
     expected = [samples[0].mean().item(), samples[1, :2].mean().item(), 0]

@@ -23,7 +23,7 @@ TARGETS = torch.tensor([[1.0, 2], [-3, 0], [4, 1], [0, -7]], dtype=torch.float64
 
 
 def rule(text, x, lr, cluster=EQUAL, period=1, gradient=lambda x, workers, steps: x.clone()):
-    row, arguments = event_rules.parse_rule(text)
+    row, arguments = event_rules.parse_async_rule(text)
     ring = topology.build("ring", len(x))
     replicas = Replicas(x, gradient, lambda worker, g: x[worker].sub_(lr * g))
     queue = row.make(cluster, find_neighbours(ring))

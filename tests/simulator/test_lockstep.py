@@ -13,7 +13,7 @@ from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import Problem, problems
 from hf_decentral.simulator.lockstep import Simulation
 from hf_decentral.simulator.members import Members
-from hf_decentral.simulator.results import Setup
+from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.simulator.shards import split_samples
 
 WORKERS, STEPS, RATE = 6, 12, 0.3
@@ -27,7 +27,7 @@ def problem() -> Problem:
     return problems.build("quadratic", 9, 2, unequal=5.0, samples=60, batch=2, dtype=torch.float64)
 
 
-def simulated(setup: Setup, steps: int = STEPS) -> Simulation:
+def simulated(setup: SimulationSettings, steps: int = STEPS) -> Simulation:
     simulation = Simulation(setup)
     for _ in range(steps):
         simulation.step()
@@ -63,7 +63,7 @@ def rule(order: str, name: str, skew: float | None) -> Tensor:
 @pytest.mark.parametrize("name", ["ring", "one_peer_exponential", "aer", "complete"])
 @pytest.mark.parametrize("order", ["atc", "cta", "awc"])
 def test_dpsgd_is_the_rule_with_matrices(order: str, name: str, skew: float | None):
-    simulation = simulated(Setup(problem(), plain(order), name, WORKERS, 2, seed=1, skew=skew))
+    simulation = simulated(SimulationSettings(problem(), plain(order), name, WORKERS, 2, seed=1, skew=skew))
     torch.testing.assert_close(
         simulation.params["x"].detach(), rule(order, name, skew), rtol=1e-12, atol=1e-12
     )
@@ -71,7 +71,9 @@ def test_dpsgd_is_the_rule_with_matrices(order: str, name: str, skew: float | No
 
 def test_complete_rounds_after_the_step_are_centralized_training():
     given = problem()
-    simulation = simulated(Setup(given, plain("atc", optimizer="sgd"), "complete", WORKERS, 2, seed=4))
+    simulation = simulated(
+        SimulationSettings(given, plain("atc", optimizer="sgd"), "complete", WORKERS, 2, seed=4)
+    )
     shards = split_samples(given, WORKERS, None, 4)
     x = given.model.x.detach().clone()
     for step in range(STEPS):
@@ -84,7 +86,7 @@ def test_complete_rounds_after_the_step_are_centralized_training():
 def test_workers_that_see_everything_reach_the_optimum():
     """One sample for each group and worker: with full batches of equal shards the mean is centralized."""
     given = problems.build("quadratic", 9, noise=0.0, unequal=1.0, dtype=torch.float64)
-    simulation = simulated(Setup(given, plain("atc", 0.5), "complete", 10, 200), 300)
+    simulation = simulated(SimulationSettings(given, plain("atc", 0.5), "complete", 10, 200), 300)
     loss, accuracy = simulation.evaluate()
     assert accuracy is None
     assert loss - given.optimum < 0.05 * (float(problem_loss(given)) - given.optimum)
@@ -97,7 +99,7 @@ def problem_loss(given: Problem) -> Tensor:
 
 def test_one_worker_is_plain_training():
     given = problem()
-    simulation = simulated(Setup(given, algorithms.build("dadam"), "ring", 1, 2))
+    simulation = simulated(SimulationSettings(given, algorithms.build("dadam"), "ring", 1, 2))
     shards, model = split_samples(given, 1), problem().model
     optimizer = torch.optim.Adam(model.parameters(), lr=0.003)
     for step in range(STEPS):
@@ -110,7 +112,7 @@ def test_one_worker_is_plain_training():
 
 
 def test_how_many_workers_are_taken_at_once_changes_rounding_only():
-    setup = Setup(problem(), plain("awc"), "ring", WORKERS, 2)
+    setup = SimulationSettings(problem(), plain("awc"), "ring", WORKERS, 2)
     whole, single = Simulation(setup), Simulation(setup, chunk=1)
     for _ in range(STEPS):
         whole.step()
@@ -120,7 +122,7 @@ def test_how_many_workers_are_taken_at_once_changes_rounding_only():
 
 def test_decay_spares_vectors_as_it_does_on_real_workers():
     algorithm = Algorithm("own", "own", optimizer="adamw", settings={"weight_decay": 0.5}, lr=0.1)
-    simulation = Simulation(Setup(problems.build("logistic", 4), algorithm, "ring", 4, 2))
+    simulation = Simulation(SimulationSettings(problems.build("logistic", 4), algorithm, "ring", 4, 2))
     decay = {
         tuple(p.shape): group["weight_decay"]
         for group in simulation.optimizer.param_groups
@@ -131,15 +133,15 @@ def test_decay_spares_vectors_as_it_does_on_real_workers():
 
 def test_ones_own_rounds():
     own = topology.build("ring", WORKERS)
-    by_object = simulated(Setup(problem(), plain(), own, WORKERS, 2))
-    by_name = simulated(Setup(problem(), plain(), "ring", WORKERS, 2))
+    by_object = simulated(SimulationSettings(problem(), plain(), own, WORKERS, 2))
+    by_name = simulated(SimulationSettings(problem(), plain(), "ring", WORKERS, 2))
     assert torch.equal(by_object.params["x"], by_name.params["x"])
     with pytest.raises(SettingsError, match="topology.workers=6"):
-        Simulation(Setup(problem(), plain(), own, 4, 2))
+        Simulation(SimulationSettings(problem(), plain(), own, 4, 2))
     with pytest.raises(SettingsError, match="given as an object"):
-        Simulation(Setup(problem(), algorithms.build("local_sgd"), own, WORKERS, 2))
+        Simulation(SimulationSettings(problem(), algorithms.build("local_sgd"), own, WORKERS, 2))
     with pytest.raises(TopologyError):
-        Simulation(Setup(problem(), plain(), "hypercube", WORKERS, 2))
+        Simulation(SimulationSettings(problem(), plain(), "hypercube", WORKERS, 2))
 
 
 def poisoned(sample: int) -> Problem:
@@ -156,13 +158,13 @@ def test_a_worker_with_a_nan_gradient_is_named():
     with pytest.raises(
         DecentralizedError, match=rf"Worker {owner} of 6 had a loss or gradient .* in step \d+"
     ):
-        simulated(Setup(given, plain(), "ring", WORKERS, 2), 60)
+        simulated(SimulationSettings(given, plain(), "ring", WORKERS, 2), 60)
 
 
 def test_a_non_finite_gradient_can_be_skipped():
     given = poisoned(7)
     owner = next(w for w in range(WORKERS) if 7 in split_samples(given, WORKERS).get_indices(w))
-    simulation = simulated(Setup(given, plain(), "ring", WORKERS, 2, skip=True), 60)
+    simulation = simulated(SimulationSettings(given, plain(), "ring", WORKERS, 2, skip=True), 60)
     shards = split_samples(given, WORKERS)
     expected = sum(7 in shards.draw_batch(step, 2)[owner] for step in range(60))
     assert simulation.skipped == expected > 0
@@ -173,12 +175,12 @@ def test_a_non_finite_gradient_can_be_skipped():
 def test_when_all_are_lost_nothing_is_left_out():
     given = problem()
     with pytest.raises(DecentralizedError, match=r"Workers 0, 1, 2, 3, 4, 5 of 6 .*\n.*\n  Lower lr"):
-        simulated(Setup(given, plain(lr=1e300), "ring", WORKERS, 2, skip=True), 9)
+        simulated(SimulationSettings(given, plain(lr=1e300), "ring", WORKERS, 2, skip=True), 9)
 
 
 def test_accuracy_is_reported_for_classes():
     given = problems.build("logistic", 8, separation=8.0)
-    simulation = simulated(Setup(given, plain(lr=0.5), "ring", 4, 16), 60)
+    simulation = simulated(SimulationSettings(given, plain(lr=0.5), "ring", 4, 16), 60)
     loss, accuracy = simulation.evaluate()
     mean = {name: p.detach().mean(0) for name, p in simulation.params.items()}
     scores = given.valid[0] @ mean["weight"].T + mean["bias"]
@@ -190,16 +192,16 @@ def test_accuracy_is_reported_for_classes():
 def test_bytes_are_those_of_the_rounds():
     """A ring of six sends the parameters to two neighbours in every step; what travels is counted too."""
     of_one = 9 * 8
-    atc = simulated(Setup(problem(), plain("atc"), "ring", WORKERS, 2))
+    atc = simulated(SimulationSettings(problem(), plain("atc"), "ring", WORKERS, 2))
     padded = atc.handle.buckets()[0].x.shape[1] * 8
     assert atc.sent_bytes == STEPS * 2 * padded
-    awc = simulated(Setup(problem(), plain("awc"), "ring", WORKERS, 2))
+    awc = simulated(SimulationSettings(problem(), plain("awc"), "ring", WORKERS, 2))
     assert awc.sent_bytes == (STEPS + 1) * 2 * padded
     assert padded >= of_one
 
 
 def test_who_joins_begins_with_the_mean_of_its_neighbours():
-    setup = Setup(problem(), plain(lr=0.0), "ring", 5, 2, members=Members(5, joins={2: 1}))
+    setup = SimulationSettings(problem(), plain(lr=0.0), "ring", 5, 2, members=Members(5, joins={2: 1}))
     simulation = Simulation(setup)
     x = simulation.params["x"].data
     x.copy_(torch.randn_like(x))
@@ -212,7 +214,7 @@ def test_who_joins_begins_with_the_mean_of_its_neighbours():
 
 def test_rounds_of_a_cycle_come_in_turn():
     """Four workers that hear the one before, then the one before that, hold the mean after two rounds."""
-    simulation = Simulation(Setup(problem(), plain(lr=0.0), "one_peer_exponential", 4, 2))
+    simulation = Simulation(SimulationSettings(problem(), plain(lr=0.0), "one_peer_exponential", 4, 2))
     x = torch.arange(4.0, dtype=torch.float64)[:, None].expand(4, 9).clone()
     simulation.params["x"].data.copy_(x)
     simulation.step()

@@ -42,8 +42,8 @@ def test_the_rounds_of_those_who_are_there_keep_their_mean(name: str):
             assert matrix[worker, worker] == 1
         assert present(step) == whole(step).without(absent)
     assert present.period is None
-    known = present.repeated()
-    assert (known is None) == (whole.repeated() is None)
+    known = present.list_repeating_rounds()
+    assert (known is None) == (whole.list_repeating_rounds() is None)
     assert known is None or {present(step) for step in range(12)} <= set(known)
 
 

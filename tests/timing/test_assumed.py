@@ -15,7 +15,7 @@ from hf_decentral.timing.assumed import (
     Figures,
     assume_cluster,
     count_workers_per_host,
-    format_lognormal,
+    format_lognormal_spec,
     get_parameter_count,
     override_figures,
 )
@@ -45,7 +45,7 @@ def test_an_optimizer_takes_a_fifth_at_most():
 
 @pytest.mark.parametrize("cv", [0.0, 0.05, 0.5, 2.0])
 def test_spread(cv):
-    result = parse_distribution(format_lognormal(0.2, cv))
+    result = parse_distribution(format_lognormal_spec(0.2, cv))
     times = result.quantile((np.arange(200_000) + 0.5) / 200_000)
     assert result.mean == pytest.approx(0.2)
     assert times.std() == pytest.approx(0.2 * cv, rel=0.05, abs=1e-12)

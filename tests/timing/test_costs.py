@@ -22,7 +22,7 @@ from hf_decentral._former.costs import (
     ring_all_reduce,
 )
 from hf_decentral.timing.cluster import Cluster, parse_distribution
-from hf_decentral.timing.iteration import Method, StepSimulation, simulate_timing
+from hf_decentral.timing.iteration import Method, StepSimulation, simulate_step_breakdown
 from hf_decentral.timing.links import Links
 from hf_decentral.timing.measured import Measured, Work
 from hf_decentral.topology import Topology
@@ -41,13 +41,13 @@ def cluster_of(per_host: int = 1, hosts: int = 2, **more) -> Cluster:
 
 def step_of(cluster: Cluster, method: Method, work: Work | None = None) -> float:
     workers = len(cluster.hosts or ())
-    return simulate_timing(Measured(workers, cluster, work or Work(P)), method).step_seconds
+    return simulate_step_breakdown(Measured(workers, cluster, work or Work(P)), method).step_seconds
 
 
 def rounds_of(cluster: Cluster, rounds: Topology) -> list[float]:
     """Seconds of each round on the links."""
     links = Links(cluster, rounds.workers, rounds)
-    costs = [links.round_costs(round) for round in rounds.rounds()]
+    costs = [links.get_round_costs(round) for round in rounds.rounds()]
     return [max(0.0, cost.arrival_times(np.zeros(rounds.workers), P).max()) for cost in costs]
 
 
@@ -68,7 +68,7 @@ def test_the_halves_of_a_ring():
 @pytest.mark.parametrize("workers", [2, 3, 4, 8])
 def test_the_event_model_carries_a_mean_of_all_round_a_ring(workers: int):
     cluster = cluster_of(1, workers)
-    groups = Links(cluster, workers).all_reduce_costs().groups
+    groups = Links(cluster, workers).estimate_all_reduce_costs().groups
     assert groups.duration(P) == pytest.approx([ring_all_reduce(workers, P, NETWORK)], **EXACT)
 
 

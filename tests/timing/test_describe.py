@@ -27,7 +27,7 @@ from hf_decentral.timing.describe import (
     fit_distribution,
     group_gradients_by_ready_time,
 )
-from hf_decentral.timing.iteration import Method, simulate_timing
+from hf_decentral.timing.iteration import Method, simulate_step_breakdown
 from hf_decentral.timing.measured import (
     EQUAL_LAYERS,
     CompressionCost,
@@ -89,7 +89,7 @@ def test_everything_lands_in_its_place(tmp_path: Path):
     write_cluster_file(tmp_path / "cluster.json", result)
     again = read_cluster_file(tmp_path / "cluster.json")
     assert again == result
-    assert simulate_timing(again, Method()).step_seconds > 0.13
+    assert simulate_step_breakdown(again, Method()).step_seconds > 0.13
 
 
 def test_one_worker_and_no_codec_costs():
@@ -124,8 +124,8 @@ def test_a_consistently_faster_worker_is_found():
     assert result.cluster.slow == {k: pytest.approx(0.5, rel=0.01) for k in (1, 2, 5)}
     assert result.cluster.distribution.mean == pytest.approx(0.1, rel=0.01)
     # With All-Reduce and with gossip alike, all go at the pace of the slower ones.
-    saved = simulate_timing(result, Method()).step_seconds
-    assert simulate_timing(result, Method(build("ring", 8), order="awc")).step_seconds > 0.97 * saved
+    saved = simulate_step_breakdown(result, Method()).step_seconds
+    assert simulate_step_breakdown(result, Method(build("ring", 8), order="awc")).step_seconds > 0.97 * saved
 
 
 def test_small_consistent_differences_are_found():

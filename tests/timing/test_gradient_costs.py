@@ -16,7 +16,7 @@ from hf_decentral.timing.measured import CompressionCost, read_cluster_file, wri
 from hf_decentral.timing.planning import choose, plan
 from hf_decentral.timing.predict import predict_candidates
 from hf_decentral.timing.prices import validate_step_ratios
-from hf_decentral.transport.collectives import Position
+from hf_decentral.transport.collectives import WorkerPosition
 from tests.timing.clusters import cluster
 
 CPU = torch.device("cpu")
@@ -32,7 +32,7 @@ def advised(measured, prices=PRICES):
 def test_predicted_bytes_are_those_of_the_messages(code):
     shapes = {str(k): shape for k, shape in enumerate(SHAPES[::-1])}
     flat = {name: torch.randn(shape).flatten() for name, shape in shapes.items()}
-    reduction = Reduction(shapes, QUANTIZED[code], Position(0, 4), CPU)
+    reduction = Reduction(shapes, QUANTIZED[code], WorkerPosition(0, 4), CPU)
     messages = sum(next(reduction.steps(piece, flat)).tensor.nbytes for piece in reduction.chunks)
     measured = cluster(shapes=SHAPES, parameter_bytes=sum(g.nbytes for g in flat.values()))
     [row] = predict_candidates(measured, [Candidate("allreduce", code)], interval=False)

@@ -28,7 +28,7 @@ from hf_decentral.timing.iteration import (
     StepTimeBreakdown,
     estimate_quantized_all_reduce_costs,
     plan_ddp_buckets,
-    simulate_timing,
+    simulate_step_breakdown,
 )
 from hf_decentral.timing.measured import CompressionCost, Measured, Work
 
@@ -56,7 +56,7 @@ def clock_steps(cluster: Cluster, method: Method, workers: int, steps: int = 40,
     for step in range(steps):
         begun = step - method.late_by
         sent = (
-            [RoundTraffic(rounds(begun), clock.links.round_costs(rounds(begun)).copies * P)]
+            [RoundTraffic(rounds(begun), clock.links.get_round_costs(rounds(begun)).copies * P)]
             if begun >= 0
             else []
         )
@@ -145,7 +145,9 @@ def test_more_of_anything_is_never_faster(name: str, after_all: bool, what: str,
 @pytest.mark.parametrize("name", ["ring", "one_peer_exponential", "aer", "complete"])
 def test_a_worker_that_is_always_slow_sets_the_pace(name: str):
     cluster = Cluster("1", slow={3: 2.5})
-    assert simulate_timing(Measured(8, cluster, Work(P)), behind(name, 8)).step_seconds == pytest.approx(2.5)
+    assert simulate_step_breakdown(
+        Measured(8, cluster, Work(P)), behind(name, 8)
+    ).step_seconds == pytest.approx(2.5)
 
 
 def test_slow_steps_of_the_one_or_the_other_average_out_but_those_of_all_do_not():
@@ -154,7 +156,7 @@ def test_slow_steps_of_the_one_or_the_other_average_out_but_those_of_all_do_not(
     methods = [Method(), behind("complete", 8), behind("ring", 8)]
     own, common = (
         [
-            simulate_timing(Measured(8, Cluster(text, correlation=r), Work(1.0)), method, 600)
+            simulate_step_breakdown(Measured(8, Cluster(text, correlation=r), Work(1.0)), method, 600)
             for method in methods
         ]
         for r in (0.0, 1.0)
@@ -223,7 +225,7 @@ def test_averaging_hides_behind_the_wire(pieces: int, compute: float):
     h = 0.4 / pieces
     first, last = 0.05 + 1 / pieces, 0.05 + 1.0
     expected = max(compute + pieces * h, first + pieces * h, last + h) + 0.6
-    assert simulate_timing(Measured(8, cluster, work), method).step_seconds == pytest.approx(
+    assert simulate_step_breakdown(Measured(8, cluster, work), method).step_seconds == pytest.approx(
         expected, rel=1e-9
     )
 
@@ -233,13 +235,13 @@ def test_what_does_not_hide_adds_up():
     cluster, work = Cluster("0.1", link="8mbit", latency=0.05), Work(P, 1 / 3, 0.6, 0.4)
     for order in ("atc", "cta"):
         method = Method(topology.build("one_peer_exponential", 8), bucket_bytes=P / 4, order=order)
-        result = simulate_timing(Measured(8, cluster, work), method).step_seconds
+        result = simulate_step_breakdown(Measured(8, cluster, work), method).step_seconds
         assert result == pytest.approx(0.1 + 0.6 + 0.05 + 1.0 + 0.1)
 
 
 def test_gossip_encodes_and_decodes_in_sequence():
     cluster, coding = Cluster("0.1", link="8mbit", latency=0.05), CompressionCost(0.25, 0.3, 0.2)
-    result = simulate_timing(
+    result = simulate_step_breakdown(
         Measured(8, cluster, Work(P)), Method(topology.build("ring", 8), coding, P, "awc")
     )
     # Two neighbours share the link; two codes are read, the first one before the second has to be there.
@@ -252,7 +254,7 @@ def test_quantization_overlaps_with_backward():
     cluster, coding = Cluster("0.9", link="8mbit"), CompressionCost(0.125, 0.08, 0.16)
     work = Work(8 * MIB, forward_share=1 / 3, pieces=tuple(((k + 1) / 8, 1 / 8) for k in range(8)))
     method = Method(coding=coding, bucket_bytes=MIB, owned=True)
-    result = simulate_timing(Measured(4, cluster, work), method)
+    result = simulate_step_breakdown(Measured(4, cluster, work), method)
     sent = 2 * 3 / 4 * 0.125 * 8 * MIB
     assert result.sent_bytes == pytest.approx(sent)
     # A bucket is ready every 75 ms, and the wire takes 197 ms for it.
@@ -263,7 +265,9 @@ def test_a_large_quantized_bucket_is_sent_in_chunks():
     """All gradients are ready at the end of backward; one piece is encoded while others are on the wire."""
     cluster, coding = Cluster("0.9", link="8mbit"), CompressionCost(0.125, 0.08, 0.16)
     work = Work(8 * MIB, pieces=((1.0, 1.0),))
-    result = simulate_timing(Measured(4, cluster, work), Method(coding=coding, bucket_bytes=MIB, owned=True))
+    result = simulate_step_breakdown(
+        Measured(4, cluster, work), Method(coding=coding, bucket_bytes=MIB, owned=True)
+    )
     assert result.step_seconds == pytest.approx(0.9 + 0.01 + result.sent_bytes / 1e6 + 0.02)
 
 
@@ -339,7 +343,7 @@ def test_ddp_itself_makes_them_after_its_first_step():
 
 def test_what_limits_a_step():
     def limit(cluster: Cluster, method: Method) -> StepTimeBreakdown:
-        return simulate_timing(Measured(8, cluster, Work(P)), method)
+        return simulate_step_breakdown(Measured(8, cluster, Work(P)), method)
 
     assert limit(Cluster("5", link="8mbit"), behind("ring", 8)).limited_by == "compute"
     slow_link = limit(Cluster("0.1", link="8mbit"), behind("ring", 8))
@@ -362,18 +366,18 @@ def test_the_bytes_of_a_step():
         "hierarchical": 1.75,
     }.items():
         assert (
-            simulate_timing(Measured(8, cluster, Work(P)), behind(name, 8, cluster.hosts)).sent_bytes
+            simulate_step_breakdown(Measured(8, cluster, Work(P)), behind(name, 8, cluster.hosts)).sent_bytes
             == copies * P
         )
-    assert simulate_timing(Measured(8, cluster, Work(P)), Method()).sent_bytes == 1.75 * P
+    assert simulate_step_breakdown(Measured(8, cluster, Work(P)), Method()).sent_bytes == 1.75 * P
     rare = Method(topology.every(4, topology.build("ring", 8)), order="awc")
-    assert simulate_timing(Measured(8, cluster, Work(P)), rare).sent_bytes == 0.5 * P
+    assert simulate_step_breakdown(Measured(8, cluster, Work(P)), rare).sent_bytes == 0.5 * P
 
 
 def test_a_single_worker_waits_for_nobody():
     work = Work(P, local_seconds=0.25)
     for method in (Method(), behind("complete", 1), behind("ring", 1)):
-        result = simulate_timing(Measured(1, Cluster("1", link="8mbit", latency=1.0), work), method)
+        result = simulate_step_breakdown(Measured(1, Cluster("1", link="8mbit", latency=1.0), work), method)
         assert result.step_seconds == pytest.approx(1.25) and result.sent_bytes == 0
 
 

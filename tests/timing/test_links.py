@@ -27,7 +27,9 @@ def arrivals(
     rounds: topology.Topology | None = None,
 ) -> list[float]:
     begun = np.array(ready if ready is not None else [0.0] * round.workers)
-    return Links(cluster, round.workers, rounds).round_costs(round, coded).arrival_times(begun, P).tolist()
+    return (
+        Links(cluster, round.workers, rounds).get_round_costs(round, coded).arrival_times(begun, P).tolist()
+    )
 
 
 def test_a_pair_takes_one_message_and_is_ready_with_the_later_one():
@@ -89,7 +91,7 @@ def test_shards_leave_a_host_once():
     rounds = topology.build("hierarchical", 4, hosts)
     expected = 2 * (0.001 + 0.05) + L + 1
     assert arrivals(HOSTS, rounds(0), rounds=rounds) == pytest.approx([expected] * 4)
-    assert Links(HOSTS, 4, rounds).round_costs(rounds(0)).copies == 1.5
+    assert Links(HOSTS, 4, rounds).get_round_costs(rounds(0)).copies == 1.5
 
 
 @pytest.mark.parametrize(
@@ -140,14 +142,14 @@ DELAY, RATE = 1e-3, 1e6  # seconds, and bytes per second of 8mbit
 
 def tree(links: Links) -> tuple[float, float]:
     """Latency and seconds per byte."""
-    groups = links.all_reduce_costs().groups
+    groups = links.estimate_all_reduce_costs().groups
     return groups.latency[0, 1], groups.per_byte[0, 1]
 
 
 @pytest.mark.parametrize("workers", [2, 4, 8, 100, 1024])
 @pytest.mark.parametrize("size", [0.0, 1e3, 1e5, 1e8])
 def test_it_is_the_lesser_of_two_closed_forms(workers, size):
-    groups = Links(Cluster(link="8mbit", latency=DELAY), workers).all_reduce_costs().groups
+    groups = Links(Cluster(link="8mbit", latency=DELAY), workers).estimate_all_reduce_costs().groups
     ring = 2 * (workers - 1) * (DELAY + size / workers / RATE)
     tree = 2 * math.ceil(math.log2(workers)) * DELAY + 2 * size / RATE
     assert groups.duration(size) == pytest.approx([min(ring, tree)])

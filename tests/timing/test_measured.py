@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.cluster import Cluster, parse_distribution
-from hf_decentral.timing.iteration import Method, simulate_timing
+from hf_decentral.timing.iteration import Method, simulate_step_breakdown
 from hf_decentral.timing.measured import (
     EQUAL_LAYERS,
     CompressionCost,
@@ -208,7 +208,7 @@ def test_a_cluster_twice_as_slow_takes_twice_as_long(text: str):
     assert slow.cluster.distribution.mean == pytest.approx(2 * parse_distribution(text).mean)
     assert bits_per_second(slow.cluster.link) == pytest.approx(0.5e9)
     for method in (Method(), Method(topology.build("aer", 4, measured.hosts), bucket_bytes=4e6, order="awc")):
-        times = [simulate_timing(item, method).step_seconds for item in (measured, slow)]
+        times = [simulate_step_breakdown(item, method).step_seconds for item in (measured, slow)]
         assert times[1] == pytest.approx(2 * times[0], rel=1e-6)
 
 

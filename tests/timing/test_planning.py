@@ -21,7 +21,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.timing import choose, plan
 from hf_decentral.timing.assumed import Figures, assume_cluster
 from hf_decentral.timing.candidates import list_candidates
-from hf_decentral.timing.iteration import Method, simulate_timing
+from hf_decentral.timing.iteration import Method, simulate_step_breakdown
 from hf_decentral.timing.measured import read_cluster_file, write_cluster_file
 from hf_decentral.timing.planning import (
     SCALING_TOPOLOGIES,
@@ -105,7 +105,7 @@ def test_all_reduce_has_the_buckets_that_hide_it_best():
     planned = plan(cluster(link="5gbit"), averagings=["plain", "bf16"])
     base, advice = rows(planned)["allreduce", "plain"], planned.recommendation
     assert base.ddp_bucket_mb == 1
-    assert base.step_seconds < simulate_timing(cluster(link="5gbit"), Method()).step_seconds
+    assert base.step_seconds < simulate_step_breakdown(cluster(link="5gbit"), Method()).step_seconds
     assert "(--topology allreduce --ddp_bucket_cap_mb 1)" in advice.why
     assert rows(plan_for(link="400gbit"))["allreduce", "plain"].ddp_bucket_mb is None
 

@@ -11,7 +11,7 @@ from torch import nn
 
 from hf_decentral.bench.models import EmulatedModel
 from hf_decentral.engine import decentralize
-from hf_decentral.timing.timers import MAX_RECORDS, StepRecord, StepTimer, summarize_steps
+from hf_decentral.timing.timers import MAX_RECORDS, StepRecord, StepTimer, summarize_step_records
 
 
 def loop(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, passes: int = 1) -> None:
@@ -154,11 +154,11 @@ def test_old_steps_are_forgotten():
 
 def test_a_summary_takes_medians():
     records = [StepRecord(2.0, 1.0, [2.0, math.nan], 0.1), StepRecord(4.0, 1.0, [3.0, math.nan], 0.2)]
-    steps = summarize_steps(records, [8, 4])
+    steps = summarize_step_records(records, [8, 4])
     assert steps.compute_seconds == (2.0, 4.0) and steps.local_seconds == (0.1, 0.2)
     assert steps.forward_share == pytest.approx(0.375)
     assert steps.ready == ((pytest.approx(0.875), 8),) and steps.parameter_bytes == 12
-    assert summarize_steps([], [8]).compute_seconds == ()
+    assert summarize_step_records([], [8]).compute_seconds == ()
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")

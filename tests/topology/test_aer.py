@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hf_decentral.topology import Topology, build, spectrum
 from hf_decentral.topology.spectrum import spectral_radius
-from hf_decentral.topology.traffic import count_sent
+from hf_decentral.topology.traffic import count_model_copies_sent
 
 
 def hosts_of(sizes: list[int]) -> list[int]:
@@ -73,7 +73,7 @@ def test_no_worker_hears_more_than_one_where_a_round_is_no_mean(hosts: int) -> N
     for round in build("aer", hosts * 4, hosts_of([4] * hosts)).rounds():
         if round.groups is None:
             assert max(len(round.senders(worker)) for worker in range(hosts * 4)) == 1
-        assert max(count_sent(round)) <= 1.75
+        assert max(count_model_copies_sent(round)) <= 1.75
 
 
 def test_one_host_takes_its_mean_in_every_round() -> None:

@@ -156,7 +156,7 @@ def test_above_keeps_the_rounds_and_says_when(name: str) -> None:
     topology = above(0.5, inner)
     assert (topology.least, topology.name) == (0.5, f"above(0.5, {name})")
     assert topology.rounds() == inner.rounds()
-    assert topology.repeated() == inner.repeated()
+    assert topology.list_repeating_rounds() == inner.list_repeating_rounds()
     assert without({1}, topology).least == 0.5
 
 

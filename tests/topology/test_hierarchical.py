@@ -12,7 +12,7 @@ from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology, build, every, spectrum, then, without
 from hf_decentral.topology.shards import assign_shards, find_sharded_rounds
 from hf_decentral.topology.spectrum import spectral_radius
-from hf_decentral.topology.traffic import count_sent
+from hf_decentral.topology.traffic import count_model_copies_sent
 
 
 def hosts_of(sizes: list[int]) -> list[int]:
@@ -95,7 +95,7 @@ def test_whoever_hears_another_host_does_so_by_shards(hosts: int, each: int) -> 
                 assert shards[worker].across == ()
             else:
                 assert any(worker in group for group in round.groups or ())
-        assert max(count_sent(round, shards=shards)) <= 2 - 1 / each
+        assert max(count_model_copies_sent(round, shards=shards)) <= 2 - 1 / each
         for host in range(hosts):
             mine = [worker for worker in shards if where[worker] == host and shards[worker].across]
             assert sum(1 / len(shards[worker].inside) for worker in mine) in (0, pytest.approx(1.0))

@@ -16,7 +16,7 @@ from hf_decentral.topology.spectrum import (
     measure_contraction,
     spectral_radius,
 )
-from hf_decentral.topology.traffic import count_sent
+from hf_decentral.topology.traffic import count_model_copies_sent
 
 FOUR_HOSTS = [i // 4 for i in range(16)]
 
@@ -31,7 +31,7 @@ def test_aer_with_several_workers_a_host_uses_the_network_for_half_of_the_pairs(
     sizes = [sorted(map(len, round.groups or ())) for round in topology.rounds()]
     assert sizes == [[4, 4, 8]] * 4
     assert spectrum(topology).exact == topology.period == 4
-    assert count_sent(topology(0)) == (1.5,) * 8 + (1.75,) * 8
+    assert count_model_copies_sent(topology(0)) == (1.5,) * 8 + (1.75,) * 8
 
 
 @pytest.mark.parametrize(("workers", "period"), [(3, 3), (5, 5), (6, 4), (7, 5), (12, 5), (24, 6), (25, 9)])

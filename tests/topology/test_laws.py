@@ -11,7 +11,7 @@ from hf_decentral.errors import TopologyError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import TABLE, Hosts, Topology, build, spectrum
 from hf_decentral.topology.spectrum import spectral_radius
-from hf_decentral.topology.traffic import count_sent
+from hf_decentral.topology.traffic import count_model_copies_sent
 from tests.cases import each
 
 SIZES = range(1, 34)
@@ -51,7 +51,7 @@ def test_weights_are_doubly_stochastic_and_rows_sorted(name: str) -> None:
                 assert torch.allclose(m.sum(1), ones, atol=1e-12, rtol=0)
                 assert (m >= 0).all()
                 assert all([j for j, _ in row] == sorted({j for j, _ in row}) for row in round.rows)
-                assert max(count_sent(round)) <= 2 * workers
+                assert max(count_model_copies_sent(round)) <= 2 * workers
 
     each(served(name), check)
 

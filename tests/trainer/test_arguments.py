@@ -20,7 +20,7 @@ from hf_decentral.trainer import (
     DecentralizedTrainer,
     DecentralizedTrainingArguments,
 )
-from hf_decentral.trainer.arguments import make_plugin, resolve_arguments
+from hf_decentral.trainer.arguments import make_plugin, resolve_training_settings
 from tests.trainer.runs import model, settings
 
 WORDS = [
@@ -45,7 +45,7 @@ def parsed(kind: Any, words: list[str]) -> Any:
 def test_a_command_line(kind: Any) -> None:
     args = parsed(kind, WORDS)
     assert (args.optim, args.accum, args.topology) == ("accumadam", 8, "ring")
-    assert resolve_arguments(args).topology == "ring" and resolve_arguments(args).accum == 8
+    assert resolve_training_settings(args).topology == "ring" and resolve_training_settings(args).accum == 8
     assert args.to_dict()["optim"] == "accumadam" and "accumadam" in args.to_json_string()
     assert "accum" in args.to_sanitized_dict()
 
@@ -92,13 +92,13 @@ def test_typos_are_answered_with_the_nearest_name(words: list[str], nearest: str
 def test_a_stock_optimizer_without_a_topology_stays_stock() -> None:
     stock = [name.value for name in OptimizerNames]
     assert all(
-        resolve_arguments(TrainingArguments("out", optim=name, use_cpu=True)).topology == "allreduce"
+        resolve_training_settings(TrainingArguments("out", optim=name, use_cpu=True)).topology == "allreduce"
         for name in stock
     )
-    assert resolve_arguments(parsed(DecentralizedTrainingArguments, WORDS[:4])).topology == "aer"
+    assert resolve_training_settings(parsed(DecentralizedTrainingArguments, WORDS[:4])).topology == "aer"
     args = DecentralizedTrainingArguments("out", optim="sgd")
-    assert resolve_arguments(args).topology == "allreduce"
-    assert resolve_arguments(dataclasses.replace(args, topology="ring")).topology == "ring"
+    assert resolve_training_settings(args).topology == "allreduce"
+    assert resolve_training_settings(dataclasses.replace(args, topology="ring")).topology == "ring"
 
 
 def test_a_stock_optimizer_without_a_topology_has_no_neighbours_to_average_with() -> None:
@@ -106,7 +106,10 @@ def test_a_stock_optimizer_without_a_topology_has_no_neighbours_to_average_with(
         DecentralizedTrainingArguments("out", optim="adamw_torch", averaging="top_k")
     for code in ("bf16", "int8"):  # gradients can travel in these
         args = DecentralizedTrainingArguments("out", optim="adamw_torch", averaging=code)
-        assert (resolve_arguments(args).topology, resolve_arguments(args).averaging) == ("allreduce", code)
+        assert (resolve_training_settings(args).topology, resolve_training_settings(args).averaging) == (
+            "allreduce",
+            code,
+        )
 
 
 def test_the_source_of_a_topology_is_reported_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,7 +124,8 @@ def test_the_source_of_a_topology_is_reported_as_it_is(monkeypatch: pytest.Monke
 def test_the_environment_gives_a_topology_to_any_optimizer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DECENTRAL_TOPOLOGY", "complete")
     assert (
-        resolve_arguments(DecentralizedTrainingArguments("out", optim="adamw_torch")).topology == "complete"
+        resolve_training_settings(DecentralizedTrainingArguments("out", optim="adamw_torch")).topology
+        == "complete"
     )
 
 
@@ -163,12 +167,12 @@ def test_an_algorithm_brings_its_optimizer_unless_one_is_asked_for() -> None:
         DecentralizedTrainingArguments, ["--output_dir", "out", "--algorithm", "diloco", "--period", "8"]
     )
     assert str(getattr(args.optim, "value", args.optim)) == "adamw"
-    assert (resolve_arguments(args).topology, resolve_arguments(args).averaging) == (
+    assert (resolve_training_settings(args).topology, resolve_training_settings(args).averaging) == (
         "every(8, complete)",
         "diloco",
     )
     args = DecentralizedTrainingArguments("out", algorithm="dpsgd", optim="accumadam", topology="ring")
-    assert (args.optim, resolve_arguments(args).topology, resolve_arguments(args).order) == (
+    assert (args.optim, resolve_training_settings(args).topology, resolve_training_settings(args).order) == (
         "accumadam",
         "ring",
         "atc",

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.transport.combine import _CHUNK, Combiner
+from hf_decentral.transport.combine import _CHUNK, WeightedSumCalculator
 
 LENGTH = 2 * _CHUNK + 17
 
@@ -30,7 +30,7 @@ def test_chunks_change_no_bit(weights: list[float], own: int | None) -> None:
     terms = [torch.randn(LENGTH, generator=generator) for _ in weights]
     right = expected([term.clone() for term in terms], weights)
     out = torch.empty(LENGTH) if own is None else terms[own]
-    result = Combiner()(terms, weights, out)
+    result = WeightedSumCalculator()(terms, weights, out)
     assert result is out
     assert torch.equal(out, right)
 
@@ -39,7 +39,7 @@ def test_chunks_change_no_bit(weights: list[float], own: int | None) -> None:
 def test_half_precision_is_summed_in_single(dtype: torch.dtype) -> None:
     term = torch.randn(LENGTH, generator=torch.Generator().manual_seed(0)).to(dtype)
     out = term.clone()
-    Combiner()([out, term.clone(), term.clone()], [1 / 3] * 3, out)
+    WeightedSumCalculator()([out, term.clone(), term.clone()], [1 / 3] * 3, out)
     assert torch.equal(out, term), "three equal workers stay what they are"
 
 
@@ -48,12 +48,12 @@ def test_half_precision_is_summed_in_single(dtype: torch.dtype) -> None:
 def test_an_accelerators_half_precision_sum_is_rounded_once(dtype, weights) -> None:
     terms = torch.randn(len(weights), 1000, generator=torch.Generator().manual_seed(0)).to(dtype)
     right = torch.tensor(weights).double() @ terms.double()
-    out = Combiner._in_float32_whole(list(terms), weights, terms[0])
+    out = WeightedSumCalculator._in_float32_whole(list(terms), weights, terms[0])
     torch.testing.assert_close(out.double(), right, rtol=torch.finfo(dtype).eps / 2, atol=1e-6)
 
 
 def test_threads_sum_in_memory_of_their_own() -> None:
-    combine, result = Combiner(), {}
+    combine, result = WeightedSumCalculator(), {}
 
     def work(worker: int) -> None:
         terms = [torch.full((LENGTH,), float(worker), dtype=torch.bfloat16) for _ in range(3)]

@@ -36,7 +36,12 @@ MUTANTS = {
     "gossip ignores events": ("quantized gossip", Stream, "wait_event", lambda *_: None),
     "stages start early": ("All-Reduce", Stream, "wait_stream", lambda *_: None),
     "no record_stream": ("All-Reduce", Gpu, "record_stream", lambda *_: None),
-    "one stream": ("All-Reduce", collectives, "on_stream", lambda work, lane: background.on_stream(work)),
+    "one stream": (
+        "All-Reduce",
+        collectives,
+        "run_on_side_stream",
+        lambda work, lane: background.run_on_side_stream(work),
+    ),
 }
 
 

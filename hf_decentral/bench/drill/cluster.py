@@ -38,7 +38,7 @@ def preload() -> None:
     multiprocessing.set_forkserver_preload(_PRELOAD)
 
 
-class _Network(Namespaces):
+class _PartitionableNetwork(Namespaces):
     def path(self, host: int) -> str:
         return f"/run/netns/{self._name}n{host}"
 
@@ -57,9 +57,9 @@ class Cluster:
     def __init__(self, drill: Drill, folder: Path, stack: ExitStack) -> None:
         self._drill, self._folder = drill, folder
         self._context = multiprocessing.get_context("forkserver")
-        self._network: _Network | None = None
+        self._network: _PartitionableNetwork | None = None
         if drill.link or drill.latency or any(fault.kind == "cut" for fault in drill.faults):
-            self._network = _Network([drill.link or "10gbit"] * (drill.hosts + 1), drill.latency)
+            self._network = _PartitionableNetwork([drill.link or "10gbit"] * (drill.hosts + 1), drill.latency)
             stack.enter_context(self._network)
         self.processes: dict[int | str, Any] = {}
         stack.callback(self._kill_all_processes)
