@@ -73,9 +73,8 @@ def simulate(
         problem, algorithm, topology: names or objects; some algorithms have their own topology.
         seed: of shards and batches, and of a problem or a random topology given by name.
         skew: alpha of Dirichlet-skewed shards (0.1 is strong); None: an IID split.
-        batch: samples per worker and step; None: the problem's.
+        batch, record: samples per worker and step, and steps between measurements; None: the defaults.
         nan: ``"stop"`` if a worker's gradient is not finite, or ``"skip"`` the local step of that worker.
-        record: steps between two measurements; None: :data:`DEFAULT_POINTS` in all.
         cluster, deadline: compute times, links and hosts; the seconds after which a batch is cut short.
         deaths, joins: when a worker leaves or joins: in steps, or in seconds if there is no global step.
         progress: called with the number of steps taken, after each step.
@@ -96,9 +95,8 @@ def simulate(
     setup = SimulationSettings(
         problem, algorithm, topology, workers, size, seed, skew, skip, hosts, members, diagnostics
     )
-    return _run_simulation(
-        setup, apply_compute_deadline(cluster, deadline, setup), steps, every, progress, save
-    )
+    cluster = apply_compute_deadline(cluster, deadline, setup)
+    return _run_simulation(setup, cluster, steps, every, progress, save)
 
 
 def _run_simulation(

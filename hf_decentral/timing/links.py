@@ -122,20 +122,20 @@ class Links:
             return self._cluster.inside_latency + payload_bytes * self._inside
         return self._cluster.latency + payload_bytes * self._between / self._cluster.alone
 
-    def get_round_costs(self, round: Round, encoded: bool = False) -> RoundCosts:
+    def get_round_costs(self, round: Round, coded: bool = False) -> RoundCosts:
         """Return the traffic, latencies and per-byte times of the transfers in one round of a topology.
 
         Args:
-            encoded: the payloads are encoded, so they go as messages: a collective cannot sum them.
+            coded: the payloads are encoded, so they go as messages: a collective cannot sum them.
         """
         # Cache by id: hashing the weights of a thousand workers takes longer than simulating a step. The
         # cache keeps the round alive, so that its id is not reused.
-        key = id(round), encoded
+        key = id(round), coded
         if key not in self._known:
             if len(self._known) == _CACHE_SIZE:
                 self._known.clear()
-            shards = self._shards.get(round.key, {}) if self._shards and not encoded else {}
-            self._known[key] = round, self._compute_round_costs(round, encoded, shards)
+            shards = self._shards.get(round.key, {}) if self._shards and not coded else {}
+            self._known[key] = round, self._compute_round_costs(round, coded, shards)
         return self._known[key][1]
 
     def estimate_all_reduce_costs(self) -> RoundCosts:

@@ -30,7 +30,7 @@ class Timed:
     def __init__(self, variant: Variant) -> None:
         self._seconds = PREDICTED + LONGER[variant.name]
 
-    def steps(self, first: int, warmup: int, count: int) -> tuple[float, None]:
+    def time_steps(self, first: int, warmup: int, count: int) -> tuple[float, None]:
         return self._seconds, None
 
     def close(self) -> None:

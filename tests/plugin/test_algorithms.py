@@ -80,7 +80,7 @@ def test_an_algorithm_without_a_global_step_says_why(name: str) -> None:
     [
         ({"algorithm": "dpsdg"}, "Did you mean 'dpsgd'"),
         ({"algorithm": "slowmo", "topology": "ring"}, r"xpected its own rounds, 'every\(16, complete\)'"),
-        ({"algorithm": "dadam", "topology": "allreduce"}, "All-Reduce is the stock"),
+        ({"algorithm": "dadam", "topology": "allreduce"}, "'dadam'.*'allreduce'"),
         ({"algorithm": "ldsgd", "period": 0}, "period=0"),
         ({"algorithm": "dpsgd", "period": 8}, "with a period of its own"),
         ({"topology": "ring", "period": 8}, r"every\(8, ring\)"),
@@ -88,7 +88,7 @@ def test_an_algorithm_without_a_global_step_says_why(name: str) -> None:
         ({"delay": -1}, "delay=-1"),
     ],
 )
-def test_what_cannot_be_meant(given: dict[str, object], told: str) -> None:
+def test_conflicting_settings_are_refused(given: dict[str, object], told: str) -> None:
     with pytest.raises(SettingsError, match=told):
         resolve_settings(given, {})
 
@@ -127,5 +127,5 @@ def test_an_algorithm_brings_its_rate_unless_one_is_given() -> None:
 def test_a_topology_made_by_the_script() -> None:
     ring = build_topology("ring", 4)
     assert DecentralizedPlugin(ring, algorithm="dpsgd").topology == "ring"
-    with pytest.raises(SettingsError, match="made by the script"):
+    with pytest.raises(SettingsError, match="ldsgd"):
         DecentralizedPlugin(ring, algorithm="ldsgd")

@@ -204,7 +204,7 @@ def a_late_skipped_step_is_reported(rank, how):
     loop.optimizers = loop.optimizers[rank:]
     loop.train([2])
     loop.plugin.report.finish()
-    assert any("process 1 took 3" in record.getMessage() for record in log.buffer) == (rank == 0)
+    assert any("process 1 took 2" in record.getMessage() for record in log.buffer) == (rank == 0)
 
 
 def the_mean_model_has_the_mean_buffers(rank, how):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import subprocess
 import sys
 import time
 from logging.handlers import BufferingHandler
@@ -22,9 +23,11 @@ from hf_decentral import DecentralizedPlugin
 from hf_decentral.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.engine import reduction
+from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.errors import MismatchError
 from hf_decentral.plugin import report
+from hf_decentral.plugin.elastic import ElasticReport
 from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.run import plain_loop
@@ -34,6 +37,7 @@ from hf_decentral.transport.link_test import Link
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.trainer import runs
+from tests.warm import ROOT
 
 INT4 = {"topology": "allreduce", "averaging": "int4"}
 GRADIENT_BYTES = 4 * 256 * 256
@@ -60,16 +64,18 @@ GRADIENT_BYTES = 4 * 256 * 256
             (4, 4, 2, "FSDP"),
             "4 workers on 2 hosts are synchronized by FSDP alone, with no quantization or gossip.",
         ),
-        (
-            {**INT4, "lighthouse": "192.0.2.1:1", "slot": 1, "slots": 3},
-            (1, 1, 1),
-            "up to 3 hosts with 1 worker each average gradients by All-Reduce, in int4 between hosts. "
-            "This is slot 1 of the lighthouse at 192.0.2.1:1.",
-        ),
     ],
 )
 def test_the_start_line(settings, sizes, sentence):
     assert describe_run(resolve_settings(settings, {}), *sizes) == f"hf-decentral: {sentence}"
+
+
+def test_the_start_line_with_a_lighthouse():
+    settings = resolve_settings({**INT4, "lighthouse": "192.0.2.1:1", "slot": 1, "slots": 3}, {})
+    assert ElasticReport(SyncHandler(SyncConfig(1)), settings)._describe_run(1, 1, 1, "") == (
+        "hf-decentral: up to 3 hosts with 1 worker each average gradients by All-Reduce, in int4 between "
+        "hosts. This is slot 1 of the lighthouse at 192.0.2.1:1."
+    )
 
 
 def lines(waited, link, sent=1.25e6, averaged=0.0, **more):
@@ -254,20 +260,27 @@ def test_a_checkpoint_is_written_once_and_averaged_once_unless_a_callback_sees_i
     assert run(2, _two_workers_save, str(tmp_path))[0] == [0.5, 1]  # one checkpoint in two counted steps
 
 
-def _stock_trainer_output(rank, folder):
-    path, kept = Path(folder, f"stderr{rank}"), os.dup(2)
-    with path.open("w") as file:
-        os.dup2(file.fileno(), 2)
-        runs.trainer(
-            folder, topology="allreduce", max_steps=2, ddp_find_unused_parameters=rank == 0 or None
-        ).train()
-        os.dup2(kept, 2)
-    return path.read_text()
+# torch warns once per process, and forks of the warm server hide its C++ log: so a new interpreter forks.
+TRAINER_OUTPUTS = """
+import os, sys
+from tests.elastic.hosts import as_under_torchrun
+from tests.trainer import runs
+
+for name, search in (("chosen", True), ("default", None)):
+    if not os.fork():
+        os.dup2(os.open(f"{sys.argv[1]}/{name}", os.O_WRONLY | os.O_CREAT), 2)
+        as_under_torchrun()
+        trainer = runs.trainer(sys.argv[1], topology="allreduce", ddp_find_unused_parameters=search)
+        trainer.train()
+        os._exit(0)
+    assert os.wait()[1] == 0
+"""
 
 
 @pytest.mark.processes
 def test_torch_warns_of_unused_parameters_only_if_the_user_chose_the_search(tmp_path):
-    chosen, default = run(2, _stock_trainer_output, str(tmp_path))
+    subprocess.run([sys.executable, "-c", TRAINER_OUTPUTS, tmp_path], check=True, cwd=ROOT)
+    chosen, default = ((tmp_path / name).read_text() for name in ("chosen", "default"))
     assert "find_unused_parameters=True" in chosen and "find_unused_parameters" not in default
 
 

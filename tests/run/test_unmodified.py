@@ -106,7 +106,7 @@ accelerator.load_state("state")
 record("loaded")
 train("last", 1)
 """
-    shorten = "from hf_decentral.plugin import unmodified; unmodified.GRACE_SECONDS = 0.1"
+    shorten = "import hf_decentral.run.loop as plugins; plugins.GRACE_SECONDS = 0.1"
     source = LOOP.format(attach=shorten, body=body)
     seen, log = launched(tmp_path, torchrun(2), source, "--topology=ring", "--averaging=int8", "--optim=dsgd")
     assert torch.equal(seen[1]["loaded"], seen[0]["saved"])
