@@ -45,7 +45,8 @@ def _get_report_module(settings: WorkloadSettings) -> Any:
 def _run_worker(settings: BenchmarkSettings | CalibrationSettings) -> None:
     """Run the benchmark or calibration in this worker process.
 
-    Worker 0 writes the result to a file for the process that started it, or prints it under a launcher.
+    If ``hf-decentral`` started the workers, worker 0 passes the result back in a file. Under an external
+    launcher such as torchrun, it prints the result.
     """
     from hf_decentral.bench import calibrate, measure
 

@@ -63,10 +63,10 @@ _MAX_OVERHEAD_OVERRUN = 1.5  # beyond this multiple of its budget, the last phas
 _SOLO_STEPS = 20  # steps without communication, to time that smaller model
 
 
-def make_progress_bar(seconds: float, shown: bool) -> Callable[[str], None]:
+def make_progress_bar(seconds: float, visible: bool) -> Callable[[str], None]:
     """Return a callback that takes the current phase's name and advances a bar over the time budget."""
     form = "{desc}: {percentage:3.0f}%|{bar}| {elapsed}"
-    progress_bar = tqdm(total=round(seconds, 1), bar_format=form, disable=None if shown else True)
+    progress_bar = tqdm(total=round(seconds, 1), bar_format=form, disable=None if visible else True)
     began = time.perf_counter()
 
     def progress(what: str) -> None:
@@ -79,7 +79,7 @@ def make_progress_bar(seconds: float, shown: bool) -> Callable[[str], None]:
 def run_calibration(
     settings: CalibrationSettings, save_partial: Callable[[dict[str, Any]], object]
 ) -> dict[str, Any]:
-    """Join the process group, and measure the cluster. Collective.
+    """Join the process group, and measure the cluster's step times, links and codecs. Collective.
 
     Args:
         settings: the time budget and the model.
@@ -102,7 +102,7 @@ def run_calibration(
         measured = measurements.build_cluster_description(measurements.steps, _describe_model(settings))
         disturbed = find_noisy_measurements(measurements.steps, measurements.probed, measured, loads)
         if world.workers > 1 and (settings.force or not disturbed):
-            incomplete = _add_failure_note(measured, _overhead_measurement_error("a worker was killed"))
+            incomplete = _add_failure_note(measured, _make_overhead_measurement_error("a worker was killed"))
             save_partial({"measured": serialize_cluster(incomplete), "disturbed": disturbed})
             measured = _add_communication_overheads(measured, measurements, settings, world, progress)
         return {"measured": serialize_cluster(measured), "disturbed": disturbed}
@@ -194,10 +194,9 @@ def _add_communication_overheads(
     world: WorkerContext,
     progress: Progress,
 ) -> Measured:
-    """Measure how much communication slows real steps, and return ``measured`` with these overheads.
-    Collective.
+    """Measure how much communication slows real steps, and add that to the cluster description. Collective.
 
-    If the measurement fails on CPUs, the reason is stored in the result instead.
+    On CPUs a failed measurement is not fatal: the description gets a note with the reason instead.
 
     Raises:
         LaunchError: the measurement failed on accelerators, where the other workers might hang.
@@ -223,7 +222,7 @@ def _add_communication_overheads(
             make = partial(TrainingRun, settings=settings, world=world)
             extra = measure_communication_overheads(workload, make, world, seconds, progress)
     except Exception as error:  # keep the earlier measurements, whatever went wrong
-        failure = _overhead_measurement_error(f"{type(error).__name__}: {error}")
+        failure = _make_overhead_measurement_error(f"{type(error).__name__}: {error}")
         if world.device.type != "cpu":
             raise failure from error
         return _add_failure_note(measured, failure)
@@ -236,7 +235,7 @@ def _add_failure_note(measured: Measured, failure: LaunchError) -> Measured:
     return replace(measured, about={**measured.about, FAILURE_KEY: " ".join(str(failure).split())})
 
 
-def _overhead_measurement_error(cause: str) -> LaunchError:
+def _make_overhead_measurement_error(cause: str) -> LaunchError:
     """Return the error for a calibration that could not time training steps with communication."""
     return LaunchError(
         f"the steps with communication could not be measured ({cause.rstrip('.')})",
@@ -246,25 +245,23 @@ def _overhead_measurement_error(cause: str) -> LaunchError:
 
 
 def shrink_workload(
-    settings: CalibrationSettings, measured: Measured, worker: int, share: float
+    settings: CalibrationSettings, measured: Measured, worker: int, fraction: float
 ) -> CalibrationSettings:
-    """Return settings for a smaller emulated model, with the fraction ``share`` of the measured size and step
-    time.
-    """
+    """Return settings for an emulated model with a fraction of the measured size and step time."""
     own = measured.cluster.distribution.mean * measured.cluster.slow.get(worker, 1.0)
     return replace(
         settings,
         shapes="uniform",
-        step_seconds=share * (settings.step_seconds or own),  # emulation slows the slow workers itself
-        parameter_bytes=share * measured.work.parameter_bytes,
+        step_seconds=fraction * (settings.step_seconds or own),  # emulation slows the slow workers itself
+        parameter_bytes=fraction * measured.work.parameter_bytes,
     )
 
 
 def _list_topologies_for_overhead_measurement(measured: Measured) -> Iterator[tuple[str, str]]:
-    """Yield pairs of a communication overhead (a field name of :class:`Work`) and a topology to measure it
-    with.
+    """Yield the trial runs that measure how much communication slows training.
 
-    An overhead may appear with several topologies.
+    Each is a pair of the :class:`Work` field to fill in and the topology to train with. A field may be
+    measured with several topologies.
     """
     # Each worker sends one copy at a time.
     yield "message_overhead_seconds", "one_peer_exponential"
@@ -288,7 +285,7 @@ def measure_communication_overheads(
     """Train with several topologies, and return how many seconds longer their steps take than predicted.
     Collective.
 
-    The keys are the overhead fields of :class:`Work`.
+    The result maps each overhead field of :class:`Work` to its seconds.
     """
     extra: dict[str, list[float]] = {}
     share = seconds / len(list(_list_topologies_for_overhead_measurement(measured)))

@@ -82,8 +82,9 @@ def _format_ms(seconds: float) -> str:
 
 
 def report_result(settings: CalibrationSettings, raw: Mapping[str, Any]) -> None:
-    """Write the cluster file and print its figures; raise instead if the measurements were too noisy, unless
-    ``--force`` was given.
+    """Write the calibration's result to the cluster file, and print it as a table.
+
+    Raise an error instead if the measurements were too noisy and ``--force`` was not given.
     """
     if raw["disturbed"] and not settings.force:
         raise LaunchError(

@@ -21,11 +21,11 @@ from hf_decentral.run.loop import UnmodifiedLoopPlugin
 from hf_decentral.trainer.trainers import Decentralized
 
 
-class _StopScript(BaseException):
+class _MeasurementFinished(BaseException):
     """Ends the user's script once it is measured; not an Exception, so that the script does not catch it."""
 
 
-def _skip_saving(*args: Any, **kwargs: Any) -> None:
+def _skip_checkpoint_saving(*args: Any, **kwargs: Any) -> None:
     """Do nothing instead of saving: a measurement must not overwrite a real run's checkpoints."""
 
 
@@ -36,7 +36,7 @@ def _run_script_until_measured(argv: Sequence[str], out: Path) -> None:
     def attach_measuring(plugin: DecentralizedPlugin, accelerator: Accelerator) -> DecentralizedPlugin:
         plugin._configure_calibration_run(str(out))
         plugins.append(attach(plugin, accelerator))
-        accelerator.save_state = _skip_saving
+        accelerator.save_state = _skip_checkpoint_saving
         return plugin
 
     def stop_when_measured(*_: Any) -> None:
@@ -47,15 +47,15 @@ def _run_script_until_measured(argv: Sequence[str], out: Path) -> None:
                 "calibrate with a --model of similar size, or with --step-seconds and --parameter-bytes",
             )
         if any(plugin.topology != AUTO for plugin in plugins):
-            raise _StopScript
+            raise _MeasurementFinished
 
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
-        patch.object(Decentralized, "_save_atomically", _skip_saving),
-        patch.object(UnmodifiedLoopPlugin, "_save_state", _skip_saving),
+        patch.object(Decentralized, "_save_atomically", _skip_checkpoint_saving),
+        patch.object(UnmodifiedLoopPlugin, "_save_state", _skip_checkpoint_saving),
         register_optimizer_step_post_hook(stop_when_measured),
-        suppress(_StopScript),
+        suppress(_MeasurementFinished),
     ):
         try:
             run.main(argv)

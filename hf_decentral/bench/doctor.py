@@ -32,9 +32,11 @@ class CheckResult(NamedTuple):
     fix: str = ""
 
 
-def _make_check_result(name: str, state: str, fix: str = "", status: Status = "fail") -> CheckResult:
-    """Return a check's result: ``"ok"`` if no ``fix`` is given, and ``status`` otherwise."""
-    return CheckResult(name, status if fix else "ok", state, fix)
+def _make_check_result(
+    name: str, finding: str, fix: str = "", failure_status: Status = "fail"
+) -> CheckResult:
+    """Build the result of a diagnostic check, which passed unless there is a ``fix`` to suggest."""
+    return CheckResult(name, failure_status if fix else "ok", finding, fix)
 
 
 def check_torch_build(environment: Mapping[str, str]) -> Iterator[CheckResult]:
@@ -216,7 +218,10 @@ _WORKERS = 4  # two hosts of two
 
 
 def check_exchange(environment: Mapping[str, str], compiled: bool = False) -> Iterator[CheckResult]:
-    """Compare gossip and quantized All-Reduce with a plain All-Reduce, on GPUs if there are two or more."""
+    """Check that gossip and quantized All-Reduce give the same average as a plain All-Reduce on this machine.
+
+    The check runs on GPUs if there are two or more.
+    """
     import torch
 
     from hf_decentral.bench.verify import NO_COMPILER

@@ -29,10 +29,10 @@ _PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 
 
 def reserve_port() -> int:
-    """Return a free loopback port for the workers' rendezvous, which the system will not hand out for a
-    minute.
+    """Reserve a free loopback port for the workers' rendezvous, and return its number.
 
-    A closed connection leaves it in TIME_WAIT for a minute. Torch's store binds it with SO_REUSEADDR.
+    The port is left in TCP's TIME_WAIT state, so the system does not assign it to others for a minute.
+    Torch's store can still bind it, because it uses SO_REUSEADDR.
     """
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
         server.accept()[0].close()
@@ -93,7 +93,11 @@ def run_workers(
     """
     with tempfile.TemporaryDirectory(prefix="hfd-bench-") as folder:
         logs = [Path(folder) / f"{rank}.txt" for rank in range(hosts.hosts * workers_per_host)]
-        shared = {**os.environ, **_make_shared_env(hosts, len(logs), workers_per_host), **(extra or {})}
+        shared = {
+            **os.environ,
+            **_make_common_worker_environment(hosts, len(logs), workers_per_host),
+            **(extra or {}),
+        }
         workers: list[subprocess.Popen[bytes]] = []
         try:
             for rank, log in enumerate(logs):
@@ -159,7 +163,7 @@ def exit_on_signals() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _make_shared_env(hosts: Hosts, workers: int, workers_per_host: int) -> dict[str, str]:
+def _make_common_worker_environment(hosts: Hosts, workers: int, workers_per_host: int) -> dict[str, str]:
     """Return the environment variables that are the same for all workers."""
     package = str(Path(__file__).resolve().parents[2])
     return {
@@ -176,10 +180,13 @@ def _make_shared_env(hosts: Hosts, workers: int, workers_per_host: int) -> dict[
 
 
 def _start_worker(
-    command: Sequence[str], environment: Mapping[str, str], log: Path, shown: bool
+    command: Sequence[str], environment: Mapping[str, str], log_path: Path, shown: bool
 ) -> subprocess.Popen[bytes]:
-    """Start a worker in its own session, so that Ctrl-C reaches only this process, which then stops it."""
-    with log.open("wb") as stream:
+    """Start a worker process in its own session.
+
+    Ctrl-C then reaches only the parent process, which stops the workers itself.
+    """
+    with log_path.open("wb") as stream:
         return subprocess.Popen(
             command,
             env=environment,

@@ -56,15 +56,17 @@ def count_socket_sent_bytes() -> int:
 
 
 def make_sent_bytes_counter(
-    shaped: bool, local_rank: int, backend: str
+    rate_limited: bool, local_rank: int, backend: str
 ) -> Callable[[Gossip | QuantizedAllReduce | None], float | None]:
-    """Return a function that counts the bytes this worker has sent; the counts of a host's workers sum to its
-    total.
+    """Return a function that counts the bytes this worker has sent, from the best available source.
 
-    On a shaped host, local rank 0 reads the traffic shaper. Otherwise gloo's sockets are read, on Linux.
-    With other backends only this package's variants count bytes; the others give None.
+    On an emulated host with a rate limit, local rank 0 reports the whole host's bytes from ``tc``, and the
+    others report 0. With gloo on Linux, the TCP sockets' counters are read.
+
+    Otherwise the count comes from this package's gossip or quantized All-Reduce, and is None for other
+    training methods.
     """
-    if shaped:
+    if rate_limited:
         return lambda handle: float(read_host_sent_bytes()) if local_rank == 0 else 0.0
     if backend == "gloo" and hasattr(socket, "TCP_INFO"):
         return lambda handle: float(count_socket_sent_bytes())
@@ -83,7 +85,7 @@ class PeakMemoryTracker:
         gc.collect()
         with suppress(OSError, AttributeError):  # make glibc release its cached free memory
             ctypes.CDLL(None).malloc_trim(0)
-        self._before = self._current_bytes()
+        self._before = self._read_memory_usage_bytes()
         self._was_reset = False
 
     def reset(self) -> None:
@@ -101,9 +103,9 @@ class PeakMemoryTracker:
             return torch.cuda.max_memory_allocated(self._cuda) - self._before
         status = Path("/proc/self/status").read_text() if self._was_reset else ""
         highest = [1024 * int(kib) for kib in re.findall(r"VmHWM:\s*(\d+)", status)]
-        return max([self._current_bytes(), *highest]) - self._before
+        return max([self._read_memory_usage_bytes(), *highest]) - self._before
 
-    def _current_bytes(self) -> int:
+    def _read_memory_usage_bytes(self) -> int:
         if self._cuda is not None:
             return torch.cuda.memory_allocated(self._cuda)
         used: int = psutil.Process().memory_info().rss
@@ -112,11 +114,10 @@ class PeakMemoryTracker:
 
 @contextmanager
 def release_freed_memory() -> Iterator[None]:
-    """Make glibc return freed memory to the system in a ``with`` block, so that the resident set shows real
-    usage.
+    """Make glibc return freed memory to the system inside a ``with`` block, for accurate memory measurements.
 
-    Otherwise glibc caches some of it, and a variant that moves the parameters once would seem to hold them
-    twice. Afterwards caching is set to its maximum, so that timed steps are not slowed down.
+    glibc normally caches freed memory, so parameters that were moved to a new buffer would count twice. After
+    the block, caching is set to its maximum, so that timed steps are not slowed down.
     """
     libc = ctypes.CDLL(None)
     mallopt = getattr(libc, "mallopt", lambda option, value: 0)
@@ -196,7 +197,7 @@ class BenchmarkRunner:
             seconds = {}
             for bucket in BUCKETS:
                 tried = TrainingRun(replace(variant, argument=bucket), self.settings, self.world)
-                own = self._time_block(tried, 0, fresh=True).seconds
+                own = self._time_step_block(tried, 0, fresh=True).seconds
                 seconds[bucket] = max(self.world.gather(own))
                 tried.close()
                 del tried
@@ -212,11 +213,14 @@ class BenchmarkRunner:
                 self.results[variant.name].held_bytes = self._measure_peak_memory(variant, keep)
             self.world.barrier()
 
-    def time_all_variants_once(self, number: int) -> None:
-        """Time a block of steps per training method, in an order rotated by ``number``. Collective."""
-        turn = number % len(self._variants)
+    def time_all_variants_once(self, repetition: int) -> None:
+        """Time one block of steps with each benchmarked training method. Collective.
+
+        The order of the methods rotates from one repetition to the next.
+        """
+        turn = repetition % len(self._variants)
         for variant in self._variants[turn:] + self._variants[:turn]:
-            self.results[variant.name].samples.append(self._time_variant_block(variant, number))
+            self.results[variant.name].samples.append(self._time_variant_block(variant, repetition))
             gc.collect()
 
     def profile(self, folder: Path) -> None:
@@ -234,7 +238,7 @@ class BenchmarkRunner:
         while self._trainees:
             self._trainees.popitem()[1].close()
 
-    def _measure_peak_memory(self, variant: Variant, keep: bool) -> int:
+    def _measure_peak_memory(self, variant: Variant, keep_model: bool) -> int:
         """Return a training method's peak memory in bytes, in one step after its warm-up."""
         peak = PeakMemoryTracker(self.world.device)
         trainee = TrainingRun(variant, self.settings, self.world)
@@ -244,30 +248,31 @@ class BenchmarkRunner:
             trainee.step(number)
         trainee.loop.finish_transfers()
         used = peak.get_peak_increase_bytes()
-        if keep:
+        if keep_model:
             self._trainees[variant.name] = trainee
         else:
             trainee.close()
         return used
 
-    def _time_variant_block(self, variant: Variant, number: int) -> BlockSample:
+    def _time_variant_block(self, variant: Variant, block_index: int) -> BlockSample:
         """Time one block of steps with a training method, building its model first unless it was kept in
         memory.
         """
         if variant.name in self._trainees:
-            return self._time_block(self._trainees[variant.name], number, fresh=False)
+            return self._time_step_block(self._trainees[variant.name], block_index, fresh=False)
         trainee = TrainingRun(variant, self.settings, self.world)
-        sample = self._time_block(trainee, number, fresh=True)
+        sample = self._time_step_block(trainee, block_index, fresh=True)
         trainee.close()
         return sample
 
-    def _time_block(self, run: TrainingRun, number: int, fresh: bool) -> BlockSample:
+    def _time_step_block(self, run: TrainingRun, block_index: int, fresh: bool) -> BlockSample:
         """Time a block of training steps, and return the mean step time, bytes sent and waiting time.
 
-        Bytes are counted over the warm-up steps too, with no transfer in flight at the start or the end.
+        The mean of the bytes includes the warm-up steps, so that the counter is read only while no transfer
+        is in flight.
         """
         settings = self.settings
-        first = number * (settings.warmup + settings.steps)
+        first = block_index * (settings.warmup + settings.steps)
         if fresh:
             for k in range(_FIRST_STEPS):
                 run.step(first + k)

@@ -103,9 +103,10 @@ class _EmulatedLayerWithShapes(nn.Module):
 
 
 class EmulatedGPT2(nn.Module):
-    """GPT-2's parameters in layers that sleep. Gradients are Gaussian, and differ by step and worker.
+    """A model with GPT-2's parameter shapes that sleeps instead of computing.
 
-    As in the real model, the output layer computes first in backward, and its tied gradient is ready last.
+    Its gradients are Gaussian noise that differs by step and worker. As in the real model, backward starts
+    with the output layer, but the gradient of its tied weight is ready last.
     """
 
     def __init__(self, seconds: float, layers: int, width: int, vocabulary: int, positions: int) -> None:
@@ -301,9 +302,11 @@ class TrainingRun:
     def time_steps(self, first: int, warmup: int, count: int) -> tuple[float, float | None]:
         """Time ``count`` steps after ``warmup`` steps; return the mean step time and waiting time.
 
-        There is no barrier before the timed steps. As in steady state, they wait for the exchange of the
-        step before them, and not for their own last one. The mean is used instead of the median because a
-        congested link sometimes retransmits, and training time is the sum of all steps.
+        No barrier follows the warm-up, so communication overlaps with the next step as in a long run. The
+        timing thus includes the last warm-up step's exchange, and excludes the last timed step's.
+
+        The mean is used instead of the median because occasional retransmissions add to real training time
+        too.
         """
         for number in range(first, first + warmup):
             self.step(number)
@@ -325,5 +328,8 @@ class TrainingRun:
 
 
 def counter_increase_per_step(before: float | None, after: float | None, steps: int) -> float | None:
-    """Return a counter's increase per step, or None. It is clamped at 0: closed sockets lower the count."""
+    """Return a counter's mean increase per step between two readings, or None if a reading is missing.
+
+    A decrease gives 0; the count of sent bytes drops when a socket closes.
+    """
     return None if before is None or after is None else max(0.0, after - before) / steps

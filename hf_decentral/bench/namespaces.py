@@ -75,7 +75,7 @@ class Namespaces:
 
     def __enter__(self) -> Namespaces:
         try:
-            self._prepare_machine()
+            self._prepare_for_namespaces()
             self._run_in_bridge_namespace("ip", "link", "add", f"{self._name}b", "type", "bridge")
             self._run_in_bridge_namespace("ip", "link", "set", f"{self._name}b", "up")
             for host in range(self.hosts):
@@ -115,7 +115,7 @@ class Namespaces:
                 [name for name in _list_namespaces_and_devices() if name.startswith(f"{self._name}p")]
             )
 
-    def _prepare_machine(self) -> None:
+    def _prepare_for_namespaces(self) -> None:
         check_namespace_requirements()
         remove_stale_namespaces()
 
@@ -174,7 +174,7 @@ class UserNamespaces(Namespaces):
 
     def wrap_command(self, host: int, command: Sequence[str]) -> list[str]:
         """Return the command that runs ``command`` inside a host."""
-        return [*self._nsenter_command(self._holders[host + 1]), *command]
+        return [*self._make_nsenter_command(self._holders[host + 1]), *command]
 
     def remove(self) -> None:
         """Kill the idle processes that keep the namespaces alive; the kernel then removes them and their
@@ -184,7 +184,7 @@ class UserNamespaces(Namespaces):
             with self._holders.pop() as holder:
                 holder.kill()
 
-    def _prepare_machine(self) -> None:
+    def _prepare_for_namespaces(self) -> None:
         for tool, path in (("ip", self._path), ("tc", self._path), ("unshare", None), ("nsenter", None)):
             if shutil.which(tool, path=path) is None:
                 raise LaunchError(
@@ -195,12 +195,14 @@ class UserNamespaces(Namespaces):
         self._start_namespace_holder("unshare", "--user", "--map-root-user", "--net")
 
     def _run_in_bridge_namespace(self, *words: str) -> None:
-        _run_command(*self._nsenter_command(self._holders[0]), *words)
+        _run_command(*self._make_nsenter_command(self._holders[0]), *words)
 
     def _create_namespace(self, host: int) -> str:
-        return str(self._start_namespace_holder(*self._nsenter_command(self._holders[0]), "unshare", "--net"))
+        return str(
+            self._start_namespace_holder(*self._make_nsenter_command(self._holders[0]), "unshare", "--net")
+        )
 
-    def _nsenter_command(self, holder: subprocess.Popen[str]) -> list[str]:
+    def _make_nsenter_command(self, holder: subprocess.Popen[str]) -> list[str]:
         enter = ["nsenter", f"--target={holder.pid}", "--user", "--net", "--preserve-credentials"]
         return [*enter, "env", f"PATH={self._path}"]
 
@@ -280,7 +282,10 @@ def _list_namespaces_and_devices() -> list[str]:
 
 
 def _remove_namespaces_and_devices(names: Sequence[str]) -> None:
-    """Remove namespaces and devices. Missing ones are ignored, since a port vanishes with its namespace."""
+    """Remove the named network namespaces and devices.
+
+    Missing ones are ignored, since removing a namespace also removes its link to the bridge.
+    """
     for name in names:
         kind = "netns" if (_NAMESPACES / name).exists() else "link"
         subprocess.run(["ip", kind, "del", name], capture_output=True, start_new_session=True)
@@ -298,7 +303,7 @@ def _has_netem(device: str) -> bool:
 def _make_rate_limit_command(device: str, rate: str, parent: Sequence[str] = ("root",)) -> tuple[str, ...]:
     """Return the ``tc`` command that limits a network device to ``rate`` with a token bucket.
 
-    The burst of 0.5 ms lets fast links reach their rate.
+    The bucket holds 0.5 ms of traffic, which fast links need to reach their rate.
     """
     bits = bits_per_second(rate) or 0.0
     burst = max(64 * 1024, int(bits / 8 / 2000))

@@ -23,7 +23,7 @@ Case = dict[str, Any]
 
 
 def report_result(settings: BenchmarkSettings, raw: Mapping[str, Any]) -> None:
-    """Print the result, and write the JSON file and the plot if requested."""
+    """Print the benchmark's result, and write its JSON file and plot if requested."""
     hosts = -(-raw["workers"] // raw["workers_per_host"])
     emulated = f"{1e3 * settings.step_seconds:g} ms emulated"
     if settings.shapes != "uniform":
@@ -50,18 +50,18 @@ def summarize_variants(raw: Mapping[str, Any], rates: Sequence[str]) -> list[Cas
     """Return each benchmarked method's step time, traffic and memory, as a dict with the keys of
     docs/benchmark.md.
 
-    An unavailable figure is None.
+    Values that could not be measured are None.
 
     Args:
         raw: the result of :func:`hf_decentral.bench.measure.run_benchmark` on worker 0.
         rates: each host's link rate, for the lower bound on the step time; ``"none"`` if unlimited.
     """
-    blocks = {name: _VariantBlockStats(raw, name, rates) for name in raw["results"][0]}
+    blocks = {name: _VariantTimingsPerBlock(raw, name, rates) for name in raw["results"][0]}
     return [
         {
             "variant": name,
             **_summarize_variant_timings(blocks[name], blocks["none"], blocks.get("ddp")),
-            "extra_memory_bytes": _extra_memory_bytes(raw, name),
+            "extra_memory_bytes": _compute_extra_memory_bytes(raw, name),
             **raw["results"][0][name][2],
         }
         for name in blocks
@@ -69,7 +69,7 @@ def summarize_variants(raw: Mapping[str, Any], rates: Sequence[str]) -> list[Cas
 
 
 def _summarize_variant_timings(
-    stats: _VariantBlockStats, baseline: _VariantBlockStats, ddp: _VariantBlockStats | None
+    stats: _VariantTimingsPerBlock, baseline: _VariantTimingsPerBlock, ddp: _VariantTimingsPerBlock | None
 ) -> Case:
     """Return one method's step time and traffic, with its ratios to DDP and to training without
     communication.
@@ -97,24 +97,24 @@ def _median(values: NDArray[np.float64]) -> float:
 def summarize_memory(raw: Mapping[str, Any]) -> list[Case]:
     """Return each benchmarked method's peak memory above that of training without communication.
 
-    ``memory_above_local`` gives it as a multiple of the parameters' size.
+    The result's key ``memory_above_local`` gives this extra memory as a multiple of the parameters' size.
     """
     return [
         {
             "variant": name,
-            "extra_memory_bytes": _extra_memory_bytes(raw, name),
-            "memory_above_local": _extra_memory_bytes(raw, name) / raw["parameter_bytes"],
+            "extra_memory_bytes": _compute_extra_memory_bytes(raw, name),
+            "memory_above_local": _compute_extra_memory_bytes(raw, name) / raw["parameter_bytes"],
         }
         for name in raw["results"][0]
         if name != "none"
     ]
 
 
-class _VariantBlockStats:
-    """One method's timings in each block of steps, reduced over workers: the slowest time and the busiest
-    host's bytes.
+class _VariantTimingsPerBlock:
+    """One training method's results per block of steps: the slowest worker's time and the busiest host's
+    bytes.
 
-    A figure is None if any worker did not count it.
+    A value is None unless every worker measured it.
     """
 
     def __init__(self, raw: Mapping[str, Any], name: str, rates: Sequence[str]) -> None:
@@ -134,7 +134,7 @@ class _VariantBlockStats:
             self.wire_seconds = framing * max(8 * own / rate for own, rate in zip(hosts, bits, strict=True))
 
 
-def _extra_memory_bytes(raw: Mapping[str, Any], name: str) -> int:
+def _compute_extra_memory_bytes(raw: Mapping[str, Any], name: str) -> int:
     """Return a method's peak memory above that of training without communication, on the worker where it is
     largest.
     """

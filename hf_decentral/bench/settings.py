@@ -120,12 +120,12 @@ class WorkloadSettings:
 
     @property
     def workers(self) -> tuple[int, int]:
-        """The number of hosts to start without a launcher, and of workers on each."""
+        """The pair of the number of hosts and the workers per host, for a run that starts its own workers."""
         return self.hosts or 4, self.workers_per_host or 1
 
     @property
     def slow(self) -> dict[int, float]:
-        """The factor on the compute time of each worker that ``--slow-worker`` names."""
+        """The emulated stragglers from ``--slow-worker``, as a mapping from rank to slowdown factor."""
         factors = {}
         for given in split_outside_parentheses(self.slow_worker or ""):
             worker, _, factor = given.partition("=")

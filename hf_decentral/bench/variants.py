@@ -79,45 +79,48 @@ class VariantInputs:
         return DistributedDataParallel(self.model, bucket_cap_mb=size)
 
 
-def _build_ddp(setup: VariantInputs) -> PreparedTraining:
-    return PreparedTraining(setup.wrap_in_ddp(setup.argument), setup.build_optimizer())
+def _build_ddp(inputs: VariantInputs) -> PreparedTraining:
+    return PreparedTraining(inputs.wrap_in_ddp(inputs.argument), inputs.build_optimizer())
 
 
-def _build_half_precision_ddp(name: str, setup: VariantInputs) -> PreparedTraining:
-    """Build DDP with one of torch's hooks that send gradients in half precision."""
+def _build_half_precision_ddp(name: str, inputs: VariantInputs) -> PreparedTraining:
+    """Wrap the model in DDP with torch's fp16 or bf16 gradient compression hook, for benchmarking."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
-    hook, wrapped = getattr(default_hooks, name), setup.wrap_in_ddp(setup.argument or "1mb")
+    hook, wrapped = getattr(default_hooks, name), inputs.wrap_in_ddp(inputs.argument or "1mb")
     # The lambda hides the hook's name: DDP refuses the bf16 hook without NCCL, though gloo supports it.
     wrapped.register_comm_hook(None, lambda state, bucket: hook(state, bucket))
-    return PreparedTraining(wrapped, setup.build_optimizer())
+    return PreparedTraining(wrapped, inputs.build_optimizer())
 
 
-def _build_quantized_ddp(fmt: str, setup: VariantInputs) -> PreparedTraining:
-    """Build DDP with the quantized All-Reduce; on a single host, plain DDP."""
+def _build_quantized_ddp(fmt: str, inputs: VariantInputs) -> PreparedTraining:
+    """Wrap the model in DDP with the quantized All-Reduce, or in plain DDP on a single host."""
     from torch.nn.parallel import DistributedDataParallel
 
     from hf_decentral.engine.all_reduce import QuantizedAllReduce, suggest_bucket_mb
 
-    wrapped = DistributedDataParallel(setup.model, bucket_cap_mb=suggest_bucket_mb(setup.model))
-    hosts = [worker // setup.workers_per_host for worker in range(setup.workers)]
+    wrapped = DistributedDataParallel(inputs.model, bucket_cap_mb=suggest_bucket_mb(inputs.model))
+    hosts = [worker // inputs.workers_per_host for worker in range(inputs.workers)]
     if len(set(hosts)) == 1:
-        return PreparedTraining(wrapped, setup.build_optimizer())
+        return PreparedTraining(wrapped, inputs.build_optimizer())
     handler = QuantizedAllReduce(fmt, hosts)
     handler.attach(wrapped)
-    return PreparedTraining(wrapped, setup.build_optimizer(), handle=handler, close=handler.close)
+    return PreparedTraining(wrapped, inputs.build_optimizer(), handle=handler, close=handler.close)
 
 
-def _build_powersgd(setup: VariantInputs) -> PreparedTraining:
-    """Build DDP with PowerSGD (Vogels et al. 2019, arXiv 1905.13727), of rank ``setup.argument`` or 1."""
+def _build_powersgd(inputs: VariantInputs) -> PreparedTraining:
+    """Wrap the model in DDP with PowerSGD gradient compression (Vogels et al. 2019, arXiv 1905.13727).
+
+    The rank of the approximation comes from the variant's name, and is 1 by default.
+    """
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
     # On gloo the hook starts collectives from callbacks, so several buckets race and abort the process.
-    wrapped = setup.wrap_in_ddp("1000000mb" if next(setup.model.parameters()).is_cpu else "")
+    wrapped = inputs.wrap_in_ddp("1000000mb" if next(inputs.model.parameters()).is_cpu else "")
     # Its first steps are an ordinary All-Reduce; 2 is the fewest that it takes.
-    state = powerSGD_hook.PowerSGDState(None, int(setup.argument or 1), start_powerSGD_iter=2)
+    state = powerSGD_hook.PowerSGDState(None, int(inputs.argument or 1), start_powerSGD_iter=2)
     wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-    return PreparedTraining(wrapped, setup.build_optimizer())
+    return PreparedTraining(wrapped, inputs.build_optimizer())
 
 
 @cache
@@ -128,25 +131,28 @@ def _get_host_process_group(workers_per_host: int) -> Any:
     return dist.new_subgroups(workers_per_host)[0]  # type: ignore[no-untyped-call]
 
 
-def _build_post_local_sgd(setup: VariantInputs) -> PreparedTraining:
-    """Build torch's post-local SGD (Lin et al. 2020, arXiv 1808.07217), active from the first step.
+def _build_post_local_sgd(inputs: VariantInputs) -> PreparedTraining:
+    """Set up torch's post-local SGD (Lin et al. 2020, arXiv 1808.07217), active from the first step.
 
-    Gradients are averaged inside a host in every step; parameters over all workers in every 4th step, or as
-    often as the argument says.
+    Gradients are averaged inside a host in every step. Parameters are averaged over all workers in every 4th
+    step, unless the variant's name gives another period.
     """
     from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook as hook
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
     from torch.distributed.optim import PostLocalSGDOptimizer
 
-    wrapped, group = setup.wrap_in_ddp(), _get_host_process_group(setup.workers_per_host)
+    wrapped, group = inputs.wrap_in_ddp(), _get_host_process_group(inputs.workers_per_host)
     state = hook.PostLocalSGDState(None, group, 0)  # type: ignore[no-untyped-call]
     wrapped.register_comm_hook(state, hook.post_localSGD_hook)
-    averager = PeriodicModelAverager(int(setup.argument or 4), warmup_steps=0)
-    return PreparedTraining(wrapped, PostLocalSGDOptimizer(setup.build_optimizer(), averager))
+    averager = PeriodicModelAverager(int(inputs.argument or 4), warmup_steps=0)
+    return PreparedTraining(wrapped, PostLocalSGDOptimizer(inputs.build_optimizer(), averager))
 
 
-def _build_decent_dp(setup: VariantInputs) -> PreparedTraining:
-    """Build Decent-DP (From Promise to Practice, arXiv 2410.11998), which steps during backward."""
+def _build_decent_dp(inputs: VariantInputs) -> PreparedTraining:
+    """Wrap the model in Decent-DP, a gossip library that the benchmark compares against.
+
+    It runs the optimizer during backward (From Promise to Practice, arXiv 2410.11998).
+    """
     try:
         from decent_dp.ddp import DecentralizedDataParallel
         from loguru import logger
@@ -158,10 +164,10 @@ def _build_decent_dp(setup: VariantInputs) -> PreparedTraining:
         ) from error
     logger.disable("decent_dp")
     wrapped = DecentralizedDataParallel(
-        setup.model,
-        lambda named: setup.optimizer([p for _, p in named]),
-        topology=DECENT_TOPOLOGIES[setup.argument],
-        _local_world_size=setup.workers_per_host,
+        inputs.model,
+        lambda named: inputs.optimizer([p for _, p in named]),
+        topology=DECENT_TOPOLOGIES[inputs.argument],
+        _local_world_size=inputs.workers_per_host,
     )
     return PreparedTraining(
         wrapped, None, lambda: [work.wait() for work in wrapped._comm_ops if work is not None]
@@ -176,53 +182,56 @@ def _get_device_mesh(device: str, hosts: int, workers_per_host: int) -> DeviceMe
     return init_device_mesh(device, (hosts, workers_per_host), mesh_dim_names=("replicate", "shard"))
 
 
-def _apply_fsdp(setup: VariantInputs, replicated: bool) -> DeviceMesh:
+def _apply_fsdp(inputs: VariantInputs, replicated: bool) -> DeviceMesh:
     """Shard each layer inside its host with FSDP2; if ``replicated``, also average gradients across hosts."""
     from torch import nn
     from torch.distributed.fsdp import fully_shard
 
-    device = next(setup.model.parameters()).device.type
-    mesh = _get_device_mesh(device, setup.workers // setup.workers_per_host, setup.workers_per_host)
-    lists = [module for module in setup.model.modules() if isinstance(module, nn.ModuleList)]
-    for module in [*(layer for layers in lists for layer in layers), setup.model]:
+    device = next(inputs.model.parameters()).device.type
+    mesh = _get_device_mesh(device, inputs.workers // inputs.workers_per_host, inputs.workers_per_host)
+    lists = [module for module in inputs.model.modules() if isinstance(module, nn.ModuleList)]
+    for module in [*(layer for layers in lists for layer in layers), inputs.model]:
         fully_shard(module, mesh=mesh if replicated else mesh["shard"])
     return mesh
 
 
-def _build_hsdp(setup: VariantInputs) -> PreparedTraining:
+def _build_hsdp(inputs: VariantInputs) -> PreparedTraining:
     """Build hybrid-sharded FSDP2: shards inside a host, and an All-Reduce of gradients between hosts."""
-    _apply_fsdp(setup, replicated=True)
-    return PreparedTraining(setup.model, setup.build_optimizer())
+    _apply_fsdp(inputs, replicated=True)
+    return PreparedTraining(inputs.model, inputs.build_optimizer())
 
 
-def _build_gossip_variant(setup: VariantInputs) -> PreparedTraining:
-    """Build decentralized training from a name such as ``"aer+int4"``: topology, averaging method and
-    options.
+def _build_gossip_training(inputs: VariantInputs) -> PreparedTraining:
+    """Set up a model and optimizer for benchmarking gossip training.
+
+    The variant's name, such as ``"aer+int4"``, gives the topology, the averaging method and any options.
     """
     from hf_decentral.engine import decentralize, gossip
 
-    name, method, switches = _split_gossip_variant_name(setup.argument)
+    name, method, switches = _split_gossip_variant_name(inputs.argument)
     options: dict[str, Any] = {"bucket_mb": 1e6} if WHOLE in switches else {}
     if EARLY in switches:  # a released switch; decentralize warns that it has no effect
         options["early"] = True
     if SHARDED in switches:
-        options["mesh"] = _apply_fsdp(setup, replicated=False)["replicate"]
-    elif setup.apart:
-        options["hosts"] = list(range(setup.workers))
-    optimizer = setup.build_optimizer()  # after sharding, which replaces the parameters
-    decentralize(optimizer, name, model=setup.model, averaging=method, **options)
+        options["mesh"] = _apply_fsdp(inputs, replicated=False)["replicate"]
+    elif inputs.apart:
+        options["hosts"] = list(range(inputs.workers))
+    optimizer = inputs.build_optimizer()  # after sharding, which replaces the parameters
+    decentralize(optimizer, name, model=inputs.model, averaging=method, **options)
     handle = gossip(optimizer)
 
     def close() -> None:
         handle.remove()
         handle.transport.release()
 
-    return PreparedTraining(setup.model, optimizer, handle.finish, handle, close)
+    return PreparedTraining(inputs.model, optimizer, handle.finish, handle, close)
 
 
 @dataclass(frozen=True)
 class VariantSpec:
-    """The function that builds a benchmarked training method, and the argument that its name may carry."""
+    """An entry in the benchmark's table of training methods: its builder function and the option it accepts,
+    such as a bucket size.
+    """
 
     make: Callable[[VariantInputs], PreparedTraining]
     argument: str = ""  # regular expression for the text after the colon
@@ -270,7 +279,7 @@ class Variant:
         """Whether the benchmark skips this method if it fails; a failure of gossip stops the benchmark
         instead.
         """
-        return self.entry.make is not _build_gossip_variant
+        return self.entry.make is not _build_gossip_training
 
 
 def parse_variant(name: str) -> Variant:
@@ -280,12 +289,12 @@ def parse_variant(name: str) -> Variant:
         entry = TABLE[family]
         needed = colon or family == "decent_dp"
         if needed and not (entry.argument and re.fullmatch(entry.argument, argument)):
-            raise _invalid_variant_argument_error(name, entry.expected)
+            raise _make_variant_argument_error(name, entry.expected)
         return Variant(name, entry, argument)
     known = _split_gossip_variant_name(name)[0]
     if known not in topology.names() and "(" not in known:
         raise unknown_name("variant", known, [*TABLE, *topology.names()])
-    return Variant(name, VariantSpec(_build_gossip_variant), name)
+    return Variant(name, VariantSpec(_build_gossip_training), name)
 
 
 def parse_variants(names: Sequence[str], hosts: int, workers_per_host: int = 1) -> list[Variant]:
@@ -309,11 +318,11 @@ def _split_gossip_variant_name(name: str) -> tuple[str, str, list[str]]:
         check_gossip_supports(method, f"in the variant {name!r}")
         averaging.build(method)
     if len(methods) > 1:
-        raise _invalid_variant_argument_error(name, "one averaging method at most")
+        raise _make_variant_argument_error(name, "one averaging method at most")
     return topology_name, methods[0] if methods else "plain", switches
 
 
-def _invalid_variant_argument_error(variant: str, expected: str) -> SettingsError:
+def _make_variant_argument_error(variant: str, expected: str) -> SettingsError:
     return SettingsError(
         f"variant {variant!r} was given", f"expected {expected}", "correct it or leave the colon out"
     )

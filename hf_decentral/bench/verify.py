@@ -54,8 +54,9 @@ def _can_split_into_two_hosts(world: WorkerContext) -> bool:
 
 
 def _assign_multi_worker_hosts(world: WorkerContext) -> tuple[int, ...]:
-    """Return a pretended host for each worker: two equal hosts of several workers if possible, else one for
-    all.
+    """Assign the workers to pretend hosts, to test the code for hosts with several workers.
+
+    They are split into two equal hosts if possible; otherwise all share one host.
     """
     return tuple(
         2 * worker // world.workers * _can_split_into_two_hosts(world) for worker in range(world.workers)
@@ -83,9 +84,10 @@ def _measure_gossip_error(averaging: str, world: WorkerContext, shared_hosts: bo
 def _measure_all_reduce_error(
     fmt: str, world: WorkerContext, shared_hosts: bool = False, compiled: bool = False
 ) -> float | None:
-    """Return the relative error of quantized gradients summed over several steps; None if compiling fails.
+    """Return the relative error of the quantized All-Reduce's gradients, summed over several steps.
 
-    Error feedback cancels all but the last step's quantization error.
+    In that sum, error feedback cancels all but the last step's quantization error. Return None if
+    ``torch.compile`` was requested and fails.
     """
     model = _build_model(world)
     wrapped = DistributedDataParallel(model)
@@ -110,7 +112,7 @@ def _measure_all_reduce_error(
 def _measure_fsdp_error(world: WorkerContext) -> float:
     """Return the relative error of the quantized All-Reduce under FSDP2 in bf16.
 
-    FSDP2 frees each layer's buffer early, and a reduction that starts late must still find it.
+    This catches a reduction that reads a layer's gradient buffer after FSDP2 has freed it.
     """
     shards = 2 if _can_split_into_two_hosts(world) else 1
     mesh = init_device_mesh(

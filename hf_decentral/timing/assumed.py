@@ -35,8 +35,10 @@ _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
 @dataclass(frozen=True)
 class Figures:
-    """The user's unmeasured figures for a cluster and a model, such as link rate and step time; None if
-    unknown.
+    """Values that the user supplies instead of measuring them, such as the link rate, step time and model
+    size.
+
+    A field is None if the user did not supply it.
     """
 
     parameter_bytes: float | None = None  # bytes of the parameters
@@ -52,10 +54,11 @@ class Figures:
 
 
 def assume_cluster(figures: Figures, model: str = "") -> Measured:
-    """Build a cluster description from nominal figures, without measuring anything.
+    """Build the planner's cluster description from user-supplied values, without measuring anything.
 
-    Adam is assumed to make seven passes over the parameters at 600 GB/s, in at most a fifth of the step; an
-    average with received parameters makes three. Forward takes a third of the rest, in sixteen equal layers.
+    The step time is split by assumption. The optimizer (Adam) makes seven passes over the parameters at 600
+    GB/s, but takes at most a fifth of the step. The rest is compute in sixteen equal layers, a third of it in
+    forward. Averaging with received parameters makes three passes.
 
     Args:
         figures: at least ``parameter_bytes`` and ``step_seconds``, and ``link`` for several hosts. By default
@@ -91,10 +94,10 @@ def assume_cluster(figures: Figures, model: str = "") -> Measured:
 def override_figures(
     measured: Measured, figures: Figures, flag: str = "--params"
 ) -> tuple[Measured, list[str]]:
-    """Return the measured cluster with the user's figures (such as the link rate) in place of the measured
-    ones, and notes on what was extrapolated.
+    """Replace measured values of a cluster, such as its link rate, with those that the user supplied.
 
-    A replaced figure gets the uncertainty of an assumption, as do the links if the layout changes.
+    Return the new cluster description and notes on what was extrapolated. Replaced values get the wider
+    uncertainty of assumed ones. So do the link rates if the number of hosts or workers changes.
 
     Args:
         flag: the flag that gave the model size, for error messages.
@@ -120,7 +123,9 @@ def override_figures(
     uncertain: list[str] = [name for name in ("link", "inside") if name in changes]
     if figures.step_seconds is not None:
         uncertain.append("compute")
-    return _widen_uncertainty(replace(other, cluster=replace(cluster, **changes)), uncertain), notes
+    return _widen_measurement_uncertainty(
+        replace(other, cluster=replace(cluster, **changes)), uncertain
+    ), notes
 
 
 def format_lognormal_spec(mean: float, cv: float) -> str:
@@ -192,7 +197,7 @@ def _override_host_layout(measured: Measured, figures: Figures, notes: list[str]
     other = resize_cluster(measured, hosts, size)
     if dropped := sorted(set(measured.cluster.slow) - set(other.cluster.slow)):
         notes.append(f"slow workers that this layout does not have: {dropped}")
-    return _widen_uncertainty(other, ("link", "inside"))
+    return _widen_measurement_uncertainty(other, ("link", "inside"))
 
 
 def resize_cluster(measured: Measured, hosts: int, workers_per_host: int) -> Measured:
@@ -209,7 +214,7 @@ def count_workers_per_host(measured: Measured) -> list[int]:
     return [numbers.count(host) for host in dict.fromkeys(numbers)]
 
 
-def _widen_uncertainty(measured: Measured, names: Sequence[str]) -> Measured:
+def _widen_measurement_uncertainty(measured: Measured, names: Sequence[str]) -> Measured:
     wider = {name: max(UNCERTAINTY[name], measured.uncertainty.get(name, 0.0)) for name in names}
     return replace(measured, uncertainty={**measured.uncertainty, **wider})
 
@@ -218,20 +223,25 @@ def _assign_workers_to_hosts(hosts: int, workers_per_host: int) -> tuple[int, ..
     return tuple(host for host in range(hosts) for _ in range(workers_per_host))
 
 
-def _resolve_host_layout(figures: Figures, hosts: int, size: int) -> tuple[int, int]:
-    """Return the numbers of hosts and of workers per host in ``figures``, or else ``hosts`` and ``size``."""
+def _resolve_host_layout(
+    figures: Figures, default_hosts: int, default_workers_per_host: int
+) -> tuple[int, int]:
+    """Return the user's numbers of hosts and of workers per host, with defaults for those not supplied."""
     for flag, value in (("--hosts", figures.hosts), ("--workers-per-host", figures.workers_per_host)):
         if value is not None and value < 1:
             advice = "count the machines, and the workers on each"
             raise out_of_range(flag, value, "a whole number, 1 or more", advice)
-    hosts, size = figures.hosts or hosts, figures.workers_per_host or size
-    if hosts * size > MAX_WORKERS:
+    default_hosts, default_workers_per_host = (
+        figures.hosts or default_hosts,
+        figures.workers_per_host or default_workers_per_host,
+    )
+    if default_hosts * default_workers_per_host > MAX_WORKERS:
         raise SettingsError(
-            f"{hosts * size:,} workers were asked for",
+            f"{default_hosts * default_workers_per_host:,} workers were asked for",
             f"expected {MAX_WORKERS:,} at most: the steps of every worker are simulated",
             "plan for fewer; beyond a few hundred workers the step time changes little",
         )
-    return hosts, size
+    return default_hosts, default_workers_per_host
 
 
 def check_equal_host_sizes(workers_per_host: Sequence[int]) -> None:

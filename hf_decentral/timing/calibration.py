@@ -27,9 +27,9 @@ class RawMeasurements:
     about: dict[str, Any] = field(default_factory=dict)  # extra information for the cluster file
 
     def build_cluster_description(self, steps: Sequence[StepSummary], model: str = "") -> Measured:
-        """Build the planner's cluster description from these measurements and the step times ``steps``.
+        """Build the planner's cluster description from these measurements and each worker's step times.
 
-        Codec costs are scaled to the size of the model that ``steps`` timed.
+        The encoding and decoding times are scaled to the size of the model whose steps were timed.
         """
         scale = steps[0].parameter_bytes / self.steps[0].parameter_bytes
         costs = [own.scaled(scale) for own in self.costs]

@@ -59,13 +59,13 @@ _LOW_BIT_ENCODE_RATIO = 2.5
 
 
 @dataclass(frozen=True)
-class PayloadStats:
-    """How many bytes an averaging method sends between two workers, and how close it brings their weights.
+class TrialExchangeResult:
+    """The outcome of a trial exchange between two workers: bytes sent, and how close their parameters get.
 
     Attributes:
-        share: bytes that a worker sent, as a share of the parameters' bytes.
+        share: the bytes that a worker sent, as a fraction of the parameters' bytes.
         encoded: whether the payload is encoded, so that a collective cannot sum it.
-        remaining: the consensus distance after the exchange, as a share of that before.
+        remaining: the fraction of the difference between the workers' parameters that is left afterwards.
     """
 
     share: float
@@ -85,9 +85,11 @@ class _CodecDetectingTransport(Memory):
 
 
 @lru_cache(maxsize=64)
-def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> PayloadStats:
-    """Average two workers' random weights once with the named method, and return the relative bytes sent and
-    the difference that remains.
+def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> TrialExchangeResult:
+    """Try an averaging method once on two in-memory workers with random parameters.
+
+    Return the bytes sent relative to the parameters' size, and the fraction of the workers' difference that
+    remains.
 
     Raises:
         SettingsError: no method has that name.
@@ -107,7 +109,7 @@ def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> PayloadSta
         state,
     )
     after = float((x[0] - x[1]).double().norm())
-    return PayloadStats(
+    return TrialExchangeResult(
         transport.sent_bytes / (x[0].numel() * x.element_size()), transport.saw_codec, after / before
     )
 
@@ -142,8 +144,9 @@ def estimate_quantizer_cost(measured: Measured, fmt: str) -> CompressionCost:
     """Return the relative message size of a quantized All-Reduce, and its seconds to encode and decode all
     gradients once.
 
-    Bytes are always counted, since tiles depend on the number of workers. Seconds that were not measured are
-    estimated from those of gossip's codec, or else as in :func:`estimate_averaging_cost`.
+    The size is calculated for this cluster, since it depends on the number of workers. The times are the
+    measured ones if available. Otherwise they are estimated from the matching gossip codec or, failing that,
+    from the optimizer's step time.
     """
     work, width = measured.work, get_parameter_dtype(measured).itemsize
     shapes = work.shapes or guess_transformer_shapes(work.parameter_bytes / width)
@@ -163,7 +166,7 @@ class Candidate:
     """One configuration to compare: All-Reduce or a gossip topology, with an averaging method.
 
     Attributes:
-        topology: its name, or ``"allreduce"``.
+        topology: the topology's name, or ``"allreduce"``.
         averaging: the averaging method, or All-Reduce's gradient format; ``"plain"`` is uncompressed.
         rounds: the topology object; None for All-Reduce.
         order: the order of averaging and the local step, as ``decentralize()`` takes it.
@@ -240,7 +243,10 @@ def _list_gradient_formats(measured: Measured) -> list[str]:
 def _explain_unusable_formats(
     measured: Measured, names: Sequence[str], averagings: Sequence[str]
 ) -> dict[str, str]:
-    """Return why requested configurations cannot run, if only a multi-host All-Reduce has their format."""
+    """Return an explanation for each requested pair of topology and gradient format that cannot run.
+
+    Some formats exist only for All-Reduce between hosts, so gossip and a single host cannot use them.
+    """
     reasons = {name: "only All-Reduce has this averaging" for name in names if name != ALLREDUCE}
     if len(set(measured.hosts)) == 1:
         reasons[ALLREDUCE] = "gradients are quantized only between hosts"
@@ -276,8 +282,8 @@ def _build_topologies(
 def _exchanges_too_rarely(topology: Topology) -> bool:
     """Return whether a topology communicates in fewer than a quarter of its steps.
 
-    The effect of that on the loss was never measured. An example is ``every(4, aer)`` with one worker per
-    host, where every second round of ``aer`` is idle.
+    How such rare averaging affects the loss was never measured. For example, ``aer`` with one worker per host
+    communicates in every second round, so ``every(4, aer)`` does so in one step of eight.
     """
     rounds = topology.rounds() if topology.period is not None else ()
     return 4 * sum(not round.idle for round in rounds) < len(rounds)

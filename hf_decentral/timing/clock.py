@@ -43,7 +43,7 @@ class RoundTraffic(NamedTuple):
 
 @dataclass(frozen=True)
 class Exchange:
-    """The transfers of one simulated step, and its time to encode and average them."""
+    """The network transfers of one simulated training step, and the time to encode and average their data."""
 
     # Phases run in sequence. Each lists its concurrent transfers: link costs, and one worker's payload bytes.
     phases: Sequence[Sequence[tuple[RoundCosts, float]]]
@@ -71,7 +71,8 @@ class Clock:
     Args:
         order: ``"awc"``, ``"atc"`` or ``"cta"``.
         late_by: extra steps that an exchange may stay in flight, beyond what its order needs.
-        topology: used to find the rounds that are sent in shards.
+        topology: the gossip topology; it tells in which rounds the workers of a host each send only one
+            shard of the parameters.
     """
 
     def __init__(
@@ -104,7 +105,7 @@ class Clock:
 
     @property
     def seconds(self) -> float:
-        """The time at which the slowest worker begins its next step."""
+        """The simulated time, in seconds, at which the slowest worker begins its next step."""
         return float(self._times.max())
 
     @property
@@ -117,8 +118,9 @@ class Clock:
         return times
 
     def build_exchange(self, phases: Sequence[Sequence[RoundTraffic]]) -> Exchange | None:
-        """Return the :class:`Exchange` whose duration :meth:`advance` simulates for one step's traffic, or
-        None if nothing was sent.
+        """Convert the bytes sent in one step into the transfer costs that :meth:`advance` takes.
+
+        Return None if nothing was sent.
         """
         transfers = []
         for phase in phases:
@@ -165,19 +167,25 @@ class Clock:
         self._begins.append(begun)
         self.step += 1
 
-    def _compute_averaging_end_times(self, exchange: Exchange, begun: Vector, ready: Vector) -> Vector:
-        """Return the time at which each worker has received and averaged its neighbours' parameters, ``[W]``.
+    def _compute_averaging_end_times(
+        self, exchange: Exchange, send_start_times: Vector, ready_times: Vector
+    ) -> Vector:
+        """Return the time at which each worker has received and averaged its neighbours' parameters.
 
-        Each worker starts sending at ``begun``, and can start averaging at ``ready``.
+        Both time arguments and the result hold one value per worker, ``[W]``.
         """
         buckets = exchange.buckets
         bucket_seconds = exchange.after_seconds / buckets
         # An exchange waits for the one before it: they share their links.
-        begun = np.maximum(begun, self._arrived) + exchange.before_seconds
-        last = exchange.arrival_times(begun)
-        first = last if exchange.at_once or buckets == 1 else exchange.arrival_times(begun, 1 / buckets)
+        send_start_times = np.maximum(send_start_times, self._arrived) + exchange.before_seconds
+        last = exchange.arrival_times(send_start_times)
+        first = (
+            last
+            if exchange.at_once or buckets == 1
+            else exchange.arrival_times(send_start_times, 1 / buckets)
+        )
         self._arrived = last
-        busy = np.maximum(ready + exchange.overhead_seconds, first) + (buckets - 1) * bucket_seconds
+        busy = np.maximum(ready_times + exchange.overhead_seconds, first) + (buckets - 1) * bucket_seconds
         averaged: Vector = np.maximum(busy, last + exchange.overhead_seconds) + bucket_seconds
         return averaged
 

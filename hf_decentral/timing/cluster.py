@@ -38,7 +38,10 @@ class RandomStream(IntEnum):
 
 @lru_cache(maxsize=256)  # the compared methods draw the same steps again
 def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStream) -> Vector:
-    """Return a uniform number in (0, 1) for each worker, ``[W]``. The array is cached: do not modify it."""
+    """Return one uniform random number in (0, 1) per worker, determined by seed, step and purpose.
+
+    The array is cached: do not modify it.
+    """
     counter = np.array([0, 0, 0, int(purpose)], dtype=np.uint64)
     key = np.array([seed % 2**64, step], dtype=np.uint64)
     raw = np.random.Philox(counter=counter, key=key).random_raw(workers)
@@ -59,7 +62,7 @@ _DISTRIBUTION_SPEC = re.compile(
 
 
 def normal_quantile(probabilities: Vector) -> Vector:
-    """Return the standard normal quantiles of the probabilities ``probabilities``."""
+    """Return the inverse of the standard normal CDF at each of the probabilities."""
     import torch
 
     deviates: Vector = torch.special.ndtri(torch.from_numpy(probabilities)).numpy()
@@ -136,7 +139,9 @@ class Distribution:
 
     @property
     def text(self) -> str:
-        """The distribution as a spec that can be parsed again, such as ``"lognormal(0.1, 0.3)"``."""
+        """The distribution as a string that :func:`parse_distribution` reads, such as
+        ``"lognormal(0.1, 0.3)"``.
+        """
         return f"{self.kind}({', '.join(f'{number:.9g}' for number in self.numbers)})"
 
     def scaled(self, factor: float) -> Distribution:
@@ -236,7 +241,7 @@ class Cluster:
             raise out_of_range("slow", dict(self.slow), f"workers below {workers}", advice)
 
     def seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
-        """Return each worker's compute time in a step, ``[W]`` in seconds."""
+        """Draw each worker's random compute time for a step, ``[W]`` in seconds."""
         times = self.distribution.quantile(
             self._correlate_quantiles(draw_uniforms(seed, step, workers, RandomStream.COMPUTE), step, seed)
         )
@@ -245,7 +250,7 @@ class Cluster:
         return times
 
     def seconds_of(self, worker: int, step: int, seed: int = 0) -> float:
-        """Return one worker's compute time in a step, in seconds."""
+        """Draw one worker's random compute time for a step, in seconds."""
         own = np.array([draw_uniform(seed, step, worker, RandomStream.COMPUTE)])
         return float(
             self.distribution.quantile(self._correlate_quantiles(own, step, seed))[0]

@@ -40,7 +40,7 @@ _PAIR = Round(((((0, 0.5), (1, 0.5))), ((0, 0.5), (1, 0.5))))
 
 @dataclass(frozen=True)
 class CodecCosts:
-    """One worker's seconds to average, encode and decode all parameters."""
+    """The time that one worker needs to average, encode and decode all of a model's parameters."""
 
     combine_seconds: float = 0.0  # the weighted sum with one received copy
     codings: Mapping[str, CompressionCost] = field(default_factory=dict)  # gossip's codecs, by name
@@ -75,17 +75,17 @@ def measure_codec_costs(
     share = seconds / (1 + len(methods))
     barrier()
     with torch.no_grad():
-        combine = time_workloads([_make_averaging_workload(row) for row in rows], share, device)[0]
+        combine = run_microbenchmarks([_make_averaging_microbenchmark(row) for row in rows], share, device)[0]
         codings = {}
         for name in methods:
             barrier()
-            workloads = [_CodecWorkload(name, row) for row in rows]
-            before, after = time_workloads(workloads, share, device)
+            workloads = [_CodecMicrobenchmark(name, row) for row in rows]
+            before, after = run_microbenchmarks(workloads, share, device)
             codings[name] = CompressionCost(workloads[0].payload, before * buckets, after * buckets)
     return CodecCosts(combine * buckets, codings)
 
 
-def _make_averaging_workload(x: Tensor) -> Workload:
+def _make_averaging_microbenchmark(x: Tensor) -> Workload:
     """Return a function that averages the tensor ``x`` with a copy of it, and returns the seconds taken."""
     arrived, combine = x.clone(), WeightedSumCalculator()
 
@@ -97,7 +97,7 @@ def _make_averaging_workload(x: Tensor) -> Workload:
     return run
 
 
-class _CodecWorkload:
+class _CodecMicrobenchmark:
     """Encodes and decodes one bucket with an averaging method, as if a neighbour sent the same data.
 
     Attributes:
@@ -125,7 +125,10 @@ class _CodecWorkload:
 
 
 def _simulate_neighbour_reply(request: Send) -> Tensor:
-    """Return what a send request would receive if the neighbour sent the same message; nothing is sent."""
+    """Return a stand-in for a neighbour's message, made from this worker's own outgoing one.
+
+    This lets decoding be timed without a network.
+    """
     if request.codec is None or request.into is None:
         return request.payload
     payload = request.payload[0]
@@ -133,10 +136,11 @@ def _simulate_neighbour_reply(request: Send) -> Tensor:
     return request.into
 
 
-def time_workloads(workloads: Sequence[Workload], seconds: float, device: torch.device) -> list[float]:
-    """Call the self-timing functions in turn for about ``seconds``, after a warm-up.
+def run_microbenchmarks(workloads: Sequence[Workload], seconds: float, device: torch.device) -> list[float]:
+    """Run several micro-benchmarks in turn for about ``seconds``, after a warm-up.
 
-    Return the median seconds of each stage that they time, such as encoding and decoding.
+    Each workload is a function that returns the durations of its own stages, such as encoding and decoding.
+    The result holds the median duration of each stage.
     """
     clock = partial(read_clock, device)
     for part in workloads:
@@ -203,14 +207,14 @@ def measure_quantizer_costs(
         codings[fmt] = CompressionCost(payload)
         if sizes:
             largest = max(sizes, key=sizes.__getitem__)
-            times = time_workloads(
-                [_make_quantizer_workload(largest, device)], seconds / len(QUANTIZED), device
+            times = run_microbenchmarks(
+                [_make_quantizer_microbenchmark(largest, device)], seconds / len(QUANTIZED), device
             )
             codings[fmt] = CompressionCost(payload, *times).scaled(sum(sizes.values()) / sizes[largest])
     return codings
 
 
-def _make_quantizer_workload(chunk: Chunk, device: torch.device) -> Workload:
+def _make_quantizer_microbenchmark(chunk: Chunk, device: torch.device) -> Workload:
     """Return a function that quantizes and dequantizes a chunk of gradients, and returns the seconds of each.
 
     The times include copying the gradients in and out.

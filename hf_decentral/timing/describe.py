@@ -38,14 +38,16 @@ _EMPIRICAL_POINTS = 33  # the most quantiles of an empirical distribution
 
 
 def fit_distribution(samples: Sequence[float]) -> str:
-    """Fit a distribution to measured times, and return its spec.
+    """Fit a distribution to measured times, and return it as text such as ``"lognormal(0.1, 0.3)"``.
 
-    It is ``constant`` if the coefficient of variation is below 0.5 %. Else ``gaussian`` or ``lognormal``,
-    whichever is nearer, if a Lilliefors test does not reject it at 1 %: with ``D`` the largest
-    distance between the distribution of the ``n`` samples and the fitted one, ``D (sqrt(n) - 0.01 +
-    0.85 / sqrt(n)) <= 1.035`` (Stephens 1974, mean and variance unknown). Otherwise ``empirical`` with at
-    most 33 points. No sample is dropped, and the empirical distribution has exactly the samples' mean, so
-    an outlier keeps its weight of ``1 / n``.
+    Times whose coefficient of variation is below 0.5 % give ``constant``.
+
+    Otherwise the better fit of ``gaussian`` and ``lognormal`` is used if it passes a Lilliefors test at 1 %:
+    ``D (sqrt(n) - 0.01 + 0.85 / sqrt(n)) <= 1.035`` for ``n`` samples at Kolmogorov-Smirnov distance ``D``
+    (Stephens 1974, mean and variance unknown).
+
+    The fallback is ``empirical`` with at most 33 points. It has exactly the samples' mean, so an outlier
+    still counts as one sample in ``n``.
 
     Args:
         samples: seconds, one or more.
@@ -68,9 +70,16 @@ def fit_distribution(samples: Sequence[float]) -> str:
         return Distribution("constant", (mean,)).text
     smooth = []
     if mean >= 3.0001 * deviation:  # a bit more than "gaussian" requires, so that rounding keeps it valid
-        smooth.append((_ks_distance(times), Distribution("gaussian", (mean, deviation))))
+        smooth.append(
+            (_compute_kolmogorov_smirnov_distance(times), Distribution("gaussian", (mean, deviation)))
+        )
     if sigma <= 2.999:
-        smooth.append((_ks_distance(logs), Distribution("lognormal", (math.exp(logs.mean()), sigma))))
+        smooth.append(
+            (
+                _compute_kolmogorov_smirnov_distance(logs),
+                Distribution("lognormal", (math.exp(logs.mean()), sigma)),
+            )
+        )
     root = math.sqrt(len(times))
     near = [fitted for fitted in smooth if fitted[0] <= 1.035 / (root - 0.01 + 0.85 / root)]
     if near:
@@ -78,7 +87,7 @@ def fit_distribution(samples: Sequence[float]) -> str:
     return Distribution("empirical", _fit_empirical_quantiles(times)).text
 
 
-def _ks_distance(values: Vector) -> float:
+def _compute_kolmogorov_smirnov_distance(values: Vector) -> float:
     """Return the Kolmogorov-Smirnov distance between sorted values and their fitted normal distribution."""
     deviates = torch.from_numpy((values - values.mean()) / values.std(ddof=1))
     below: Vector = torch.special.ndtr(deviates).numpy()
@@ -87,10 +96,10 @@ def _ks_distance(values: Vector) -> float:
 
 
 def _fit_empirical_quantiles(times: Vector) -> tuple[float, ...]:
-    """Summarize sorted times by values at evenly spaced quantiles, keeping their mean when interpolated
-    linearly.
+    """Summarize sorted times by a few values at evenly spaced quantiles.
 
-    Each is the mean of the quantile function with weights that fall linearly to the points beside it.
+    Each value is a triangular-weighted average of the times around its quantile, so that linear interpolation
+    between the values preserves the mean time.
     """
     parts = min(_EMPIRICAL_POINTS, len(times)) - 1
     # In every one of these cells the quantile function is constant, and the weights are linear.
@@ -141,7 +150,7 @@ def describe_cluster(
     )
     uncertainty = {"compute": estimate_compute_time_uncertainty(times)}
     uncertainty |= {name: line.spread / 2 for name, line in get_link_estimates(probed).items()}
-    typical = _median_codec_costs(costs) if costs else CodecCosts()
+    typical = _compute_median_codec_costs(costs) if costs else CodecCosts()
     work = Work(
         parameter_bytes=steps[0].parameter_bytes,
         forward_share=forward,
@@ -166,8 +175,8 @@ def find_slow_workers(times: Sequence[Sequence[float]]) -> dict[int, float]:
     """Return the workers that are consistently slower or faster than the median worker, each with its compute
     time relative to that worker's.
 
-    Such a difference is not random: at a barrier all wait for the same worker in every step, and gossip gains
-    nothing there.
+    The planner models them apart from random slow steps: gossip can hide random delays, but not a worker that
+    is always slow.
 
     Args:
         times: compute times of the steps of each worker.
@@ -175,7 +184,8 @@ def find_slow_workers(times: Sequence[Sequence[float]]) -> dict[int, float]:
     medians = [median(own) for own in times]
     typical = median_low(medians)  # with two workers, the faster one is the reference
     noise = [
-        _MEDIAN_ERROR_RATIO * _interquartile_range(own) / _NORMAL_IQR / math.sqrt(len(own)) for own in times
+        _MEDIAN_ERROR_RATIO * _compute_interquartile_range(own) / _NORMAL_IQR / math.sqrt(len(own))
+        for own in times
     ]
     reference = noise[medians.index(typical)]
     return {
@@ -187,9 +197,10 @@ def find_slow_workers(times: Sequence[Sequence[float]]) -> dict[int, float]:
 
 
 def estimate_compute_time_correlation(times: Sequence[Sequence[float]]) -> float:
-    """Return the correlation of two workers' compute times in a step, or 0 if it is not significant.
+    """Return how strongly the workers' slow steps coincide, as a correlation; 0 if it is not significant.
 
-    It is computed on normal scores, as in :class:`Cluster`, and averaged over all pairs.
+    Each worker's step times are ranked and mapped to normal quantiles, and their correlation is averaged over
+    all pairs of workers.
     """
     count = min(len(own) for own in times)
     if len(times) < 2 or count < 4 or any(np.ptp(own) == 0 for own in times):
@@ -213,13 +224,14 @@ def estimate_compute_time_uncertainty(times: Sequence[Sequence[float]]) -> float
         for own in times
         for block in np.array_split(np.asarray(own), min(_BLOCKS, len(own)))
     ]
-    return _interquartile_range(blocks) / 2
+    return _compute_interquartile_range(blocks) / 2
 
 
 def estimate_forward_time_fraction(steps: Sequence[StepSummary]) -> float:
-    """Return the forward pass's share of the compute time.
+    """Return the forward pass's fraction of a step's compute time.
 
-    If it was not timed, this is a third, or the share before the first gradient if that is less.
+    If no worker timed the forward pass, assume a third, capped at the point where the first gradient was
+    ready.
     """
     known = [own.forward_share for own in steps if own.forward_share is not None]
     if known:
@@ -233,7 +245,7 @@ def group_gradients_by_ready_time(ready: Sequence[tuple[float, int]], forward: f
     Return, for each group, the fraction of backward after which it is ready and its fraction of the bytes.
 
     Args:
-        ready: see :attr:`StepSummary.ready`.
+        ready: when each gradient is ready, and its size, as in :attr:`StepSummary.ready`.
         forward: the forward pass's share of the compute time.
     """
     whole = sum(size for _, size in ready)
@@ -252,28 +264,30 @@ def group_gradients_by_ready_time(ready: Sequence[tuple[float, int]], forward: f
     return tuple(groups)
 
 
-def _interquartile_range(values: Sequence[float]) -> float:
+def _compute_interquartile_range(values: Sequence[float]) -> float:
     low, high = np.quantile(values, (0.25, 0.75))
     return float(high - low)
 
 
-def _median_codec_costs(costs: Sequence[CodecCosts]) -> CodecCosts:
+def _compute_median_codec_costs(costs: Sequence[CodecCosts]) -> CodecCosts:
     """Return the median over the workers of their times to encode, decode and average."""
     return CodecCosts(
         median(own.combine_seconds for own in costs),
-        _median_compression_costs([own.codings for own in costs]),
-        _median_compression_costs([own.gradient_codings for own in costs]),
+        _compute_median_compression_costs([own.codings for own in costs]),
+        _compute_median_compression_costs([own.gradient_codings for own in costs]),
     )
 
 
-def _median_compression_costs(codings: Sequence[Mapping[str, CompressionCost]]) -> dict[str, CompressionCost]:
+def _compute_median_compression_costs(
+    costs_by_worker: Sequence[Mapping[str, CompressionCost]],
+) -> dict[str, CompressionCost]:
     return {
         name: CompressionCost(
             coding.payload,
-            median(own[name].before_seconds for own in codings),
-            median(own[name].after_seconds for own in codings),
+            median(own[name].before_seconds for own in costs_by_worker),
+            median(own[name].after_seconds for own in costs_by_worker),
         )
-        for name, coding in codings[0].items()
+        for name, coding in costs_by_worker[0].items()
     }
 
 

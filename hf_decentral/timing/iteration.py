@@ -38,7 +38,8 @@ class Method:
     Attributes:
         topology: who averages with whom; None: an All-Reduce of the gradients.
         coding: the cost of compressing the messages; None if they are uncompressed.
-        owned: a quantized All-Reduce, in which each shard's owner sums it. Large buckets are then split.
+        owned: whether this is a quantized All-Reduce, which splits large buckets and has one worker sum
+            each shard.
         bucket_bytes: the approximate size of a bucket.
         order: ``"awc"``, ``"atc"`` or ``"cta"``; None: gradients are averaged, inside backward.
         late_by: extra steps that an exchange may stay in flight, beyond what its order needs.
@@ -90,7 +91,7 @@ class StepSimulation:
         self._clock = Clock(cluster, workers, method.order or "awc", seed, method.late_by, method.topology)
         self._buckets = plan_ddp_buckets(work, method.bucket_bytes)
         if method.owned:
-            self._buckets = split_buckets(self._buckets, method.bucket_bytes / work.parameter_bytes)
+            self._buckets = split_gradient_buckets(self._buckets, method.bucket_bytes / work.parameter_bytes)
         self._all_reduce = self._clock.links.estimate_all_reduce_costs() if method.topology is None else None
         if method.owned and method.coding is not None:
             self._all_reduce = estimate_quantized_all_reduce_costs(cluster, workers, method.coding.payload)
@@ -116,7 +117,7 @@ class StepSimulation:
 
     @property
     def _payload_bytes(self) -> float:
-        """The bytes that one worker sends to another."""
+        """The size in bytes of the model's parameters or gradients as sent to one peer."""
         coding = self._method.coding
         return self._work.parameter_bytes * (1.0 if coding is None else coding.payload)
 
@@ -179,9 +180,11 @@ class StepSimulation:
 def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: float) -> RoundCosts:
     """Return the latency, per-byte time and traffic of a quantized All-Reduce on this cluster.
 
-    Each shard is sent to the worker that sums it, and the sums are sent back. If all hosts have equally many
-    workers, they reduce uncompressed inside the host, before and after, and each worker sends only its shard
-    across.
+    The gradients are split into shards. Each shard is sent to the worker that sums it, and the sums are sent
+    back.
+
+    If all hosts have equally many workers, each host first reduces its gradients uncompressed and shares the
+    result at the end. Each worker then sends only its own shard between hosts.
 
     Args:
         cluster: the links.
@@ -207,10 +210,10 @@ def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: f
 
 
 def plan_ddp_buckets(work: Work, size: float = DDP_BUCKET) -> list[tuple[float, float]]:
-    """Predict DDP's gradient buckets: for each, the fraction of backward after which it is full, and its
-    fraction of the bytes.
+    """Predict how DDP groups the model's gradients into buckets.
 
-    A bucket closes with the gradient that fills it: the first at 1 MiB, the others at ``size``.
+    Return two numbers per bucket: the fraction of the backward pass after which it is full, and its fraction
+    of all bytes. The first bucket is full once it reaches 1 MiB, the others at ``size`` bytes.
     """
     full: list[tuple[float, float]] = []
     held, limit = 0.0, min(DDP_FIRST, size)
@@ -222,13 +225,16 @@ def plan_ddp_buckets(work: Work, size: float = DDP_BUCKET) -> list[tuple[float, 
     return [*full, (work.pieces[-1][0], held)] if held > 0 else full
 
 
-def split_buckets(buckets: Sequence[tuple[float, float]], share: float) -> list[tuple[float, float]]:
-    """Split each ``(ready time, fraction of the bytes)`` bucket into equal chunks of about ``share`` of all
-    bytes.
+def split_gradient_buckets(
+    buckets: Sequence[tuple[float, float]], chunk_fraction: float
+) -> list[tuple[float, float]]:
+    """Split large gradient buckets into equal chunks, each with about the given fraction of all bytes.
+
+    Buckets and chunks are pairs of the time at which they are ready and their fraction of all bytes.
     """
     chunks = []
     for time, own in buckets:
-        count = max(1, round(own / share))
+        count = max(1, round(own / chunk_fraction))
         chunks += [(time, own / count)] * count
     return chunks
 
@@ -238,7 +244,8 @@ def simulate_step_breakdown(
 ) -> StepTimeBreakdown:
     """Simulate a run, and return its mean step time split into compute, communication and stragglers.
 
-    The first third of the steps is a warm-up, in which delays have not yet reached all workers.
+    The first third of the steps is discarded as a warm-up, because a slow worker's delay takes several steps
+    to spread to all others.
 
     Args:
         measured: the cluster and the work.

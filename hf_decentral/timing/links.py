@@ -83,7 +83,8 @@ class RoundCosts:
         """Return the time at which each worker has received all its messages of this round, ``[W]`` in
         seconds.
 
-        ``ready`` is when each worker can start. One that receives nothing gets minus infinity.
+        ``ready`` holds the time at which each worker can start communicating. The result is minus infinity
+        for a worker that receives no message.
         """
         arrived = np.full_like(ready, -np.inf)
         m, g = self.messages, self.groups
@@ -102,7 +103,8 @@ class Links:
     """Calculates transfer times between the workers of a cluster.
 
     Args:
-        topology: used to find the rounds that are sent in shards.
+        topology: the gossip topology; it tells in which rounds the workers of a host each send only one
+            shard of the parameters.
     """
 
     def __init__(self, cluster: Cluster, workers: int, topology: Topology | None = None) -> None:
@@ -184,15 +186,15 @@ class Links:
         )
         # A link that several workers share runs at the rate measured for all of them together.
         between = np.maximum(
-            self._apply_contention(own) / self._cluster.alone, np.where(shared > own, shared, 0)
+            self._compute_contention_slowdown(own) / self._cluster.alone, np.where(shared > own, shared, 0)
         )
-        inside = self._apply_contention(_count_messages_sharing_link(senders, receivers, ~crosses))
+        inside = self._compute_contention_slowdown(_count_messages_sharing_link(senders, receivers, ~crosses))
         latency = np.where(crosses, self._cluster.latency, self._cluster.inside_latency)
         per_byte = np.where(crosses, between * self._between, inside * self._inside)
         return MessageCosts(senders, receivers, starts, targets, latency, per_byte)
 
-    def _apply_contention(self, sharing: Indices) -> Vector:
-        return np.where(sharing > 1, self._cluster.contention, 1.0) * sharing
+    def _compute_contention_slowdown(self, messages_per_link: Indices) -> Vector:
+        return np.where(messages_per_link > 1, self._cluster.contention, 1.0) * messages_per_link
 
     def _count_cross_host_groups(self, groups: Sequence[Sequence[int]]) -> Indices:
         """Return, for each host, how many of the worker groups have members both on it and on other hosts."""
@@ -204,15 +206,16 @@ class Links:
         return passing
 
     def _estimate_ring_and_tree_costs(
-        self, group: Sequence[int], crossing: Indices | None = None
+        self, group: Sequence[int], groups_per_host: Indices | None = None
     ) -> RingAndTree:
-        """Return an all-reduce's latency and seconds per byte, on a ring and on a tree.
+        """Return the latency and seconds per byte of a group's all-reduce, for the ring and the tree
+        algorithm.
 
         The slowest link sets the pace of the ring. The tree is NCCL's double binary tree over the hosts
         (Sanders, Speck & Traeff 2009) with a chain inside each host: every link carries all bytes twice.
 
         Args:
-            crossing: the number of groups on each host's link; None if this is the only one.
+            groups_per_host: the number of groups sharing each host's link; None if there is only this one.
         """
         c = self._cluster
         hosts, members = np.unique(self._host[list(group)], return_counts=True)
@@ -221,34 +224,33 @@ class Links:
         per_byte = self._inside if chain else 0.0
         if len(hosts) > 1:
             # Groups share the link, and pass through one worker a host, which may not reach the whole rate.
-            sharing = 1.0 if crossing is None else float(crossing[hosts].max())
+            sharing = 1.0 if groups_per_host is None else float(groups_per_host[hosts].max())
             per_byte = max(per_byte, max(sharing, 1 / c.alone) * self._between)
         phases, bytes_alone = 2 * (len(group) - 1), c.collective * per_byte
         ring = phases * max(latencies, default=0.0), phases * bytes_alone / len(group)
         return ring, (2 * (chain * c.inside_latency + levels * c.latency), 2 * bytes_alone)
 
     def _estimate_sharded_exchange_costs(self, shards: ShardAssignment) -> tuple[float, float]:
-        """Return the latency and seconds per byte of averaging in which each worker of a host sends only one
-        shard to the other host.
+        """Return the latency and seconds per byte of averaging the parameters of two multi-worker hosts.
 
-        Inside the host, a reduce-scatter comes before and an all-gather after.
+        Each host reduce-scatters its parameters among its workers. Each worker exchanges its shard with the
+        other host, and the host then all-gathers the result.
         """
         size, c = len(shards.inside), self._cluster
         latency, per_byte = 2 * (size - 1) * c.inside_latency, 2 * (size - 1) / size * self._inside
         return (latency + c.latency, per_byte + self._between) if shards.across else (latency, per_byte)
 
 
-def _count_messages_sharing_link(senders: Indices, receivers: Indices, counted: NDArray[np.bool_]) -> Indices:
-    """Return, for each message, how many messages compete for its sender's or receiver's link, whichever is
-    busier.
+def _count_messages_sharing_link(senders: Indices, receivers: Indices, mask: NDArray[np.bool_]) -> Indices:
+    """Return, for each message, how many messages share the busier of its sender's and receiver's links.
 
-    Only messages selected by the mask ``counted`` compete.
+    Only the messages selected by the boolean mask are counted.
     """
     if not len(senders):
         return senders
     ends = int(max(senders.max(), receivers.max())) + 1
-    sends = np.bincount(senders[counted], minlength=ends)
-    receives = np.bincount(receivers[counted], minlength=ends)
+    sends = np.bincount(senders[mask], minlength=ends)
+    receives = np.bincount(receivers[mask], minlength=ends)
     return np.maximum(sends[senders], receives[receivers])
 
 

@@ -95,7 +95,7 @@ def fit_latency_and_rate(sizes: Sequence[float], seconds: Sequence[float]) -> tu
 class LinkProbeResult:
     """The measured speeds of the links between and inside hosts, and of an all-reduce over them.
 
-    Fields without a comment mean the same as in :class:`Cluster`.
+    The link fields are those of :class:`Cluster`, which documents them.
     """
 
     hosts: tuple[int, ...]  # the host of each worker
@@ -160,10 +160,11 @@ class CompressionCost:
 
 @dataclass(frozen=True)
 class Work:
-    """The model's size, and a worker's time per step for the optimizer, averaging, compression and overheads.
+    """The model's size, and a worker's time per step for the optimizer, averaging and compression.
 
-    An overhead is how much longer real steps took than calculated, per copy of the parameters sent:
-    communication competes with compute for processors and memory, and transfers sometimes stall.
+    The overhead fields hold the measured extra time of real steps over the prediction, per full copy of the
+    parameters sent. It arises because communication competes with compute for processors and memory, and
+    because transfers sometimes stall.
     """
 
     parameter_bytes: float  # bytes of the trained parameters; gradients have as many
@@ -221,7 +222,7 @@ class Work:
 
 @dataclass(frozen=True)
 class Measured:
-    """A cluster and a model, measured or assumed: the input of the planner."""
+    """The planner's input: a cluster's compute times and links and a model's costs, measured or assumed."""
 
     workers: int  # number of workers, `W`
     cluster: Cluster  # compute times of forward and backward, and the links
@@ -281,22 +282,22 @@ def read_cluster_file(path: Path) -> Measured:
     try:
         content = read_config(path)
     except ValueError as error:
-        raise _invalid_cluster_file_error(str(path), str(error)) from error
+        raise _make_invalid_cluster_file_error(str(path), str(error)) from error
     return deserialize_cluster(content, str(path))
 
 
 def deserialize_cluster(content: Any, path: str) -> Measured:
     """Build a :class:`Measured` from the parsed JSON of a cluster file; ``path`` is only for messages."""
     if not isinstance(content, dict) or content.get("version") != VERSION:
-        raise _invalid_cluster_file_error(path, f"it has no version {VERSION}")
+        raise _make_invalid_cluster_file_error(path, f"it has no version {VERSION}")
     try:
         measured = _build_cluster_from_json(
             **{name: value for name, value in content.items() if name != "version"}
         )
     except SettingsError as error:
-        raise _invalid_cluster_file_error(path, str(error)) from error
+        raise _make_invalid_cluster_file_error(path, str(error)) from error
     except (TypeError, ValueError, KeyError, AttributeError) as error:
-        raise _invalid_cluster_file_error(path, f"{type(error).__name__}: {error}") from error
+        raise _make_invalid_cluster_file_error(path, f"{type(error).__name__}: {error}") from error
     _check_missing_fields(content, measured, path)
     return measured
 
@@ -305,7 +306,9 @@ def _check_missing_fields(content: dict[str, Any], measured: Measured, path: str
     """Raise if a cluster file lacks the compute time or link rate, and warn of other missing fields."""
     given = {RENAMED_KEYS.get(name, name) for name in (*content["cluster"], *content["work"])}
     if required := [name for name in _REQUIRED if name not in given]:
-        raise _invalid_cluster_file_error(path, f'"cluster" has no {" and no ".join(map(repr, required))}')
+        raise _make_invalid_cluster_file_error(
+            path, f'"cluster" has no {" and no ".join(map(repr, required))}'
+        )
     assumed = [
         f"{name}={value}"
         for part in (measured.cluster, measured.work)
@@ -351,7 +354,7 @@ def _build_cluster_from_json(
     )
 
 
-def _invalid_cluster_file_error(path: str, problem: str) -> SettingsError:
+def _make_invalid_cluster_file_error(path: str, problem: str) -> SettingsError:
     return SettingsError(
         f"{path} cannot be read as a cluster: {problem}",
         "expected the JSON file that hf-decentral calibrate writes",

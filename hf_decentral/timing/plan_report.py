@@ -65,10 +65,9 @@ def list_table_footnotes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
 
 
 def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
-    """Return a hint to try int4 All-Reduce first if the recommended configuration needs more steps to the
-    same loss.
+    """Return advice to try int4 All-Reduce first, if the recommended configuration converges more slowly.
 
-    How many more steps it needs varies by model.
+    The number of extra steps that it needs varies by model, so its predicted gain is less certain.
     """
     rows, advice = {(row.topology, row.codec): row for row in plan.rows}, plan.recommendation
     safe = rows.get(("allreduce", "int4"))
@@ -82,9 +81,9 @@ def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
 
 
 def _describe_gossip_break_even(plan: PlanResult) -> list[str]:
-    """Return a note on how many times All-Reduce's steps gossip may need and still be recommended.
+    """Return a note on how much more slowly gossip may converge than All-Reduce and still be recommended.
 
-    The note also says where the default for that ratio was measured.
+    The note also says where the default assumption about gossip's convergence was measured.
     """
     from hf_decentral.timing.prices import GOSSIP, MEASURED_ON, STEP_RATIOS
 

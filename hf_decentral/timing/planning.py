@@ -43,7 +43,7 @@ class Recommendation:
     """The configuration that the planner recommends, and why.
 
     Attributes:
-        topology: as :func:`hf_decentral.topology.build` reads it; ``"allreduce"`` for All-Reduce.
+        topology: the topology's name for :func:`hf_decentral.topology.build`, or ``"allreduce"``.
         codec: the averaging method, as the plugin reads it; ``"plain"``: none.
         why: an explanation with the predicted times.
         speedup_over_allreduce: the speedup over plain All-Reduce, in time to the same loss.
@@ -55,15 +55,15 @@ class Recommendation:
     speedup_over_allreduce: float
 
 
-def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
+def pick_best_prediction(predictions: Sequence[Prediction]) -> Prediction:
     """Return the predicted configuration that reaches All-Reduce's loss in the least time.
 
-    Configurations that are likely to train badly are considered only if all are.
+    Configurations with a warning of poor training are skipped, unless every one has such a warning.
 
-    Ties go to All-Reduce, then to no compression, then to faster mixing, then to fewer bytes. A
-    gradient-only format wins only if formats with more bits are slower.
+    Near ties are broken by these preferences, in order: All-Reduce, no compression, formats with more bits
+    over the low-bit ones that only All-Reduce has, faster mixing, and fewer bytes.
     """
-    good = [row for row in rows if not row.mark] or rows
+    good = [row for row in predictions if not row.mark] or predictions
     limit = TIE_RATIO * min(row.same_loss_seconds for row in good)
 
     def preference(row: Prediction) -> tuple[bool, bool, int, float, float, float]:
@@ -74,18 +74,24 @@ def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
     return min((row for row in good if row.same_loss_seconds <= limit), key=preference)
 
 
-def format_method_name(row: Prediction | ScalingPoint | Recommendation) -> str:
+def format_method_name(prediction: Prediction | ScalingPoint | Recommendation) -> str:
     """Return a configuration's readable name, such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
-    if row.topology == ALLREDUCE:
-        return describe_format(row.codec)
-    return row.topology if row.codec == PLAIN else f"{row.topology} with {row.codec}"
+    if prediction.topology == ALLREDUCE:
+        return describe_format(prediction.codec)
+    return (
+        prediction.topology if prediction.codec == PLAIN else f"{prediction.topology} with {prediction.codec}"
+    )
 
 
-def format_launch_flags(row: Prediction) -> str:
+def format_launch_flags(prediction: Prediction) -> str:
     """Return the command-line flags that select this configuration."""
-    words = ["--topology", row.topology, *([] if row.codec == PLAIN else ["--averaging", row.codec])]
-    if row.ddp_bucket_mb is not None:
-        words += ["--ddp_bucket_cap_mb", str(row.ddp_bucket_mb)]
+    words = [
+        "--topology",
+        prediction.topology,
+        *([] if prediction.codec == PLAIN else ["--averaging", prediction.codec]),
+    ]
+    if prediction.ddp_bucket_mb is not None:
+        words += ["--ddp_bucket_cap_mb", str(prediction.ddp_bucket_mb)]
     return shlex.join(words)
 
 
@@ -94,7 +100,7 @@ class Plan:
     """The predictions for all compared configurations, with the recommendation.
 
     Attributes:
-        rows: sorted by the time to the same loss; includes All-Reduce.
+        rows: the predictions, including All-Reduce's, sorted by the time to reach the same loss.
         recommendation: the configuration to use.
         left_out: the reason for each requested configuration that cannot run.
         gossip_break_even: the highest step ratio of gossip at which it would be recommended; None if no
@@ -143,7 +149,7 @@ def plan(
     rows = predict_candidates(
         measured, compared, steps=steps, global_batch=global_batch, price=price, prices=own
     )
-    bounds = _make_step_time_bounds_lookup(measured, compared)
+    bounds = _make_step_time_range_estimator(measured, compared)
     return Plan(
         sorted(rows, key=lambda row: row.same_loss_seconds),
         _make_recommendation(measured, rows, bounds),
@@ -198,35 +204,38 @@ def choose(
     if not allreduce and first.topology == ALLREDUCE:
         flags = format_launch_flags(first)
         why += f". {format_method_name(first)} is better here: launch with {flags} next time"
-    return _to_recommendation(row, why)
+    return _build_recommendation_from_prediction(row, why)
 
 
-def _to_recommendation(row: Prediction, why: str) -> Recommendation:
-    return Recommendation(row.topology, row.codec, why, row.speedup_over_allreduce)
+def _build_recommendation_from_prediction(prediction: Prediction, explanation: str) -> Recommendation:
+    return Recommendation(
+        prediction.topology, prediction.codec, explanation, prediction.speedup_over_allreduce
+    )
 
 
-def _format_step_time(row: Prediction) -> str:
-    return f"{format_number(1000 * row.step_seconds)} ms"
+def _format_step_time(prediction: Prediction) -> str:
+    return f"{format_number(1000 * prediction.step_seconds)} ms"
 
 
 _BoundsLookup = Callable[[int], list[float]]
 
 
-def _make_step_time_bounds_lookup(measured: Measured, compared: Sequence[Candidate]) -> _BoundsLookup:
-    """Return a cached function that gives the range of a candidate's step time, by its index in ``compared``.
+def _make_step_time_range_estimator(measured: Measured, candidates: Sequence[Candidate]) -> _BoundsLookup:
+    """Return a cached function that maps a candidate's index to its step times under measurement error.
 
-    It returns four step times: compute and transfers each at the low and the high end of their uncertainty.
+    The function gives four step times, one for each combination of fastest or slowest compute with fastest or
+    slowest transfers.
     """
     clusters = [shift_by_uncertainty(measured, compute, wire) for compute in (-1, 1) for wire in (-1, 1)]
-    return cache(lambda index: [predict_step_time(cluster, compared[index]) for cluster in clusters])
+    return cache(lambda index: [predict_step_time(cluster, candidates[index]) for cluster in clusters])
 
 
 def _find_gossip_break_even(
     measured: Measured, rows: Sequence[Prediction], bounds: _BoundsLookup, prices: Mapping[str, float]
 ) -> float | None:
-    """Return how many times All-Reduce's steps gossip may need for the same loss and still be recommended.
+    """Return the largest ratio of gossip's steps to All-Reduce's (for equal loss) at which gossip still wins.
 
-    The ratio has two decimals; it is None if no ratio of 1 or more changes the recommendation.
+    The ratio has two decimals. It is None if the recommendation is the same for every ratio of 1 or more.
     """
 
     def keeps_all_reduce(percent: int) -> bool:
@@ -250,7 +259,7 @@ def _make_recommendation(
     """
     baseline, *others = rows
     if measured.workers == 1:
-        return _to_recommendation(
+        return _build_recommendation_from_prediction(
             baseline, "one worker has nobody to average with: train without this package"
         )
     reason, passed_over = _explain_why_all_reduce_wins(others), ""
@@ -270,7 +279,7 @@ def _make_recommendation(
             if kept is not baseline:
                 name = format_method_name(kept)
                 more += f". {name} would be {kept.speedup_over_allreduce:.2f} times as fast"
-            return _to_recommendation(
+            return _build_recommendation_from_prediction(
                 row,
                 f"{format_method_name(row)} ({format_launch_flags(row)}) "
                 f"reaches the same loss {speedup:.2f} times as fast as All-Reduce: {_format_step_time(row)} "
@@ -284,14 +293,16 @@ def _make_recommendation(
             f". {format_method_name(row)} may be faster ({speedup:.2f} times), but within the uncertainty "
             f"of these figures it may also be slower than {format_method_name(kept)}"
         )
-    return _to_recommendation(baseline, f"stay with All-Reduce ({format_launch_flags(baseline)}): {reason}")
+    return _build_recommendation_from_prediction(
+        baseline, f"stay with All-Reduce ({format_launch_flags(baseline)}): {reason}"
+    )
 
 
-def _explain_why_all_reduce_wins(others: Sequence[Prediction]) -> str:
+def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:
     """Return a sentence on why none of the other configurations is worth leaving plain All-Reduce for."""
-    if not others:
+    if not alternatives:
         return "there is nothing else to compare it with"
-    row = min(others, key=lambda row: (bool(row.mark), row.same_loss_seconds))
+    row = min(alternatives, key=lambda row: (bool(row.mark), row.same_loss_seconds))
     if row.mark:
         return f"every alternative is likely to train badly (the best, {format_method_name(row)}: {row.mark})"
     percent = 100 * (row.speedup_over_allreduce - 1)
@@ -310,7 +321,7 @@ class ScalingPoint(NamedTuple):
     """The predicted step time of a configuration at one number of workers.
 
     Attributes:
-        topology: its name, or ``"allreduce"``.
+        topology: the topology's name, or ``"allreduce"``.
         codec: the averaging method.
         workers: the number of workers.
         step_seconds: the mean time of a step.

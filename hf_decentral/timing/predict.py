@@ -58,16 +58,16 @@ class Prediction(StepTimeBreakdown):
     """The predicted step time, speedup, cost and mixing rate of one configuration.
 
     Attributes:
-        topology: its name; ``"allreduce"``: DistributedDataParallel.
+        topology: the topology's name, or ``"allreduce"`` for DistributedDataParallel.
         codec: the averaging method; ``"plain"``: none.
-        low: ``step_seconds`` at the optimistic end of the measurements.
-        high: the same at their pessimistic end.
+        low: the step time at the optimistic end of the measurements.
+        high: the step time at the pessimistic end of the measurements.
         speedup_over_allreduce: the speedup over plain All-Reduce, in time to the same loss.
         throughput: samples per second, or steps per second if the batch size is unknown.
         hours: the duration of the run.
         cost: the cost of the run, in the currency of ``price``.
-        rounds_to_consensus: see :attr:`MixingRate.rounds`.
-        spectral_gap: see :attr:`MixingRate.gap`.
+        rounds_to_consensus: the steps that shrink the workers' differences a millionfold.
+        spectral_gap: the spectral gap of the mixing per step (:attr:`MixingRate.gap`).
         mark: a warning that it is likely to train badly, or empty.
         steps_to_same_loss: the steps it needs for All-Reduce's loss, relative to All-Reduce.
         hours_to_same_loss: the time to the loss that All-Reduce has at the end of the run.
@@ -113,7 +113,7 @@ def predict_candidates(
         steps: the length of the run.
         global_batch: samples of a step over all workers.
         price: money per worker and hour.
-        prices: the user's step ratios.
+        prices: the user's ratios of each configuration's steps to All-Reduce's, for equal loss.
     """
     rows: list[Prediction] = []
     bounds = [shift_by_uncertainty(measured, sign, sign) for sign in (-1, 1) if interval]
@@ -174,8 +174,8 @@ def shift_by_uncertainty(measured: Measured, compute: float, wire: float) -> Mea
 
     Args:
         measured: the cluster.
-        compute: 1: the longest compute times, -1: the shortest, 0: those measured.
-        wire: the same for transfers.
+        compute: 1 for the longest compute times, -1 for the shortest, 0 for those measured.
+        wire: 1 for the longest transfer times, -1 for the shortest, 0 for those measured.
     """
     signs = {"compute": compute, "link": wire, "inside": wire}
     uncertainty = measured.uncertainty
@@ -190,8 +190,8 @@ def _choose_steps_to_simulate(measured: Measured) -> int:
 
 
 def build_sync_method(measured: Measured, candidate: Candidate) -> Method:
-    """Return what the step simulation needs to know of a configuration: topology, compression cost and bucket
-    size.
+    """Convert a candidate configuration into the step simulator's input: topology, compression cost and
+    bucket size.
     """
     if candidate.rounds is None and candidate.averaging in QUANTIZED:
         return _build_quantized_all_reduce_method(measured, candidate.averaging)
@@ -229,16 +229,15 @@ def _build_ddp_method(measured: Measured) -> Method:
 
 
 def _scale_to_sent_bytes(measured: Measured, candidate: Candidate) -> Measured:
-    """Return the cluster description with the model's size scaled to the bytes that a configuration really
-    sends.
+    """Return the cluster description with the model's size replaced by the bytes that a configuration sends.
 
-    The two differ for methods that send extra vectors or a wider dtype.
+    Some methods send more than the model's size, because they send extra vectors or use a wider dtype.
     """
     if candidate.averaging == PLAIN:
         share = (
             1.0
             if candidate.rounds is None
-            else get_upcast_factor(candidate.rounds, get_parameter_dtype(measured))
+            else get_upcast_traffic_factor(candidate.rounds, get_parameter_dtype(measured))
         )
     elif candidate.rounds is not None and estimate_averaging_cost(measured, candidate.averaging) is None:
         share = measure_payload(candidate.averaging, get_parameter_dtype(measured)).share
@@ -251,7 +250,7 @@ def _scale_to_sent_bytes(measured: Measured, candidate: Candidate) -> Measured:
     return replace(measured, work=longer)
 
 
-def get_upcast_factor(topology: Topology, dtype: torch.dtype) -> float:
+def get_upcast_traffic_factor(topology: Topology, dtype: torch.dtype) -> float:
     """Return the factor by which half-precision traffic grows, since collectives sum it in float32."""
     if dtype not in HALF_DTYPES or topology.period is None:
         return 1.0
@@ -280,7 +279,8 @@ class MixingRate(NamedTuple):
 def compute_mixing_rate(topology: Topology, hosts: tuple[int, ...]) -> MixingRate:
     """Return how fast a topology brings the workers' parameters to consensus.
 
-    ``hosts`` is only a cache key, which tells equally named topologies apart.
+    Results are cached. ``hosts`` is part of the cache key, because a topology of the same name can differ
+    between host layouts.
     """
     run, period = measure_mixing(topology, _CONSENSUS_FACTOR), topology.period
     if run.exact_after is not None:
@@ -300,13 +300,15 @@ def compute_mixing_rate(topology: Topology, hosts: tuple[int, ...]) -> MixingRat
 
 @lru_cache(maxsize=1024)
 def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], remaining: float = 0.0) -> float:
-    """Return how far workers drift apart, in units of the difference between their updates in one step.
+    """Return how far the workers' parameters drift apart under a topology when their data differ.
 
-    Where unequal data make updates differ by ``d`` in every step, differences follow ``D <- M D + d`` with
-    adapt while combine. This is the largest norm of ``D`` in the steady state, over that of ``d``, as a mean
-    over all directions of ``d`` (from 65 workers on, over sixteen random ones). It is 1 with the exact mean
-    in every step, ``k`` with one in every ``k``-th, and ``sqrt(mean 1 / (1 - l)^2)`` over the eigenvalues
-    ``l`` of a round that repeats.
+    The unit is the difference between their updates in one step. Exact averaging in every step gives 1, and
+    in every ``k``-th step gives ``k``. A fixed mixing matrix with eigenvalues ``l`` gives
+    ``sqrt(mean 1 / (1 - l)^2)``.
+
+    The model is ``D <- M D + d`` (adapt while combine), with parameter differences ``D``, mixing matrix ``M``
+    and a constant update difference ``d``. The result is the largest steady-state norm of ``D`` over that of
+    ``d``, averaged over all directions of ``d`` (sixteen random ones from 65 workers on).
 
     Args:
         topology: who averages with whom.
@@ -342,9 +344,9 @@ def explain_poor_mixing(topology: Topology, hosts: tuple[int, ...], remaining: f
     """Return a warning if the workers' parameters would drift too far apart to train well, else an empty
     string.
 
-    The limit is a drift (:func:`estimate_worker_drift`) of :data:`MAX_DRIFT`. Momentum with the usual
-    ``beta = 0.9`` averages over ``1 / (1 - beta) = 10`` steps, so a worker's update already differs from the
-    mean by up to ten steps' worth.
+    The warning is given if :func:`estimate_worker_drift` exceeds :data:`MAX_DRIFT`. For scale, momentum with
+    ``beta = 0.9`` accumulates ten steps of gradients, so a worker's update already differs from the mean by
+    up to ten steps' worth.
     """
     drift = estimate_worker_drift(topology, hosts)
     if drift > MAX_DRIFT:

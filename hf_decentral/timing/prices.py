@@ -47,7 +47,7 @@ def get_step_ratio(topology: str, averaging: str, prices: Mapping[str, float] | 
     """Return the steps that a configuration needs to reach All-Reduce's loss, relative to All-Reduce.
 
     Args:
-        topology: its name, or ``"allreduce"``.
+        topology: the topology's name, or ``"allreduce"``.
         averaging: the averaging method.
         prices: the user's validated ratios, which override :data:`STEP_RATIOS`. In both, the most specific
             name wins: ``"aer+int4"``, ``"aer"``, ``"gossip+int4"``, ``"gossip"``.

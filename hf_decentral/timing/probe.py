@@ -68,9 +68,9 @@ Pattern = dict[int, ExchangePeers]
 
 
 def plan_pairwise_exchanges(members: Sequence[int]) -> list[Pattern]:
-    """Return rounds of pairwise test transfers, each as the peers of every worker.
+    """Pair up workers for a link speed test; return, for each round, a mapping from worker to peers.
 
-    Each worker meets two others, so that a slow one stands out.
+    Each worker is paired with two different partners, so that a slow worker can be told from its partner.
     """
     count = len(members)
     turns = 0 if count < 2 else 1 if count == 2 else 2 + count % 2
@@ -114,10 +114,10 @@ def plan_cross_host_exchange(hosts: Sequence[int]) -> Pattern:
 
 
 def plan_two_peer_exchange(hosts: Sequence[int]) -> Pattern:
-    """Return each worker's peers for a test transfer with two peers at once; empty if there are too few
-    workers.
+    """Choose two peers per worker, to test how simultaneous messages slow each other down.
 
-    With three or more hosts it uses the first worker of each; otherwise the workers inside each host.
+    With three or more hosts, the first worker of each host takes part; otherwise the test runs inside each
+    host. The mapping is empty if there are too few workers.
     """
     groups = group_by_host(len(hosts), hosts)
     pattern: Pattern = {}
@@ -132,9 +132,9 @@ def _pair_adjacent_workers(members: Sequence[int]) -> Iterable[tuple[int, int]]:
     return zip(members[::2], members[1::2], strict=False)
 
 
-def _merge_peer_assignments(patterns: Iterable[Pattern]) -> Pattern:
+def _merge_peer_assignments(assignments: Iterable[Pattern]) -> Pattern:
     """Merge several mappings from worker to peers into one; no worker may appear in two."""
-    return {worker: part for pattern in patterns for worker, part in pattern.items()}
+    return {worker: part for pattern in assignments for worker, part in pattern.items()}
 
 
 class TransferTimer:
@@ -247,7 +247,7 @@ def probe_links(
 
 
 class LinkProbe:
-    """Runs the sequence of link measurements within a time budget."""
+    """Measures the rate and latency of a cluster's network links by test transfers, within a time budget."""
 
     def __init__(self, hosts: Sequence[int], timer: TransferTimer, largest: int, progress: Progress) -> None:
         self._hosts, self._timer, self._largest, self._progress = tuple(hosts), timer, largest, progress
@@ -308,9 +308,9 @@ class LinkProbe:
     def _time_message_sizes(
         self, actions: Sequence[Transfer], sizes: Sequence[int], seconds: float, label: str
     ) -> tuple[list[MessageTiming], list[Times]]:
-        """Time transfers of each message size repeatedly, for about ``seconds``.
+        """Time test transfers of each message size repeatedly, for about ``seconds``.
 
-        The sizes take turns, so that a disturbance cannot spoil all repeats of one size.
+        The sizes are interleaved, so that a brief network disturbance cannot spoil all repeats of one size.
 
         Returns:
             The slowest worker's timing for each size, and each action's raw times for the last size.
@@ -336,19 +336,19 @@ class LinkProbe:
         """Return whether the links between hosts are half duplex: a one-way transfer takes about half as long
         as a two-way one.
         """
-        at = _pick_largest_size_within_budget(two_way, seconds)
+        at = _pick_message_size_within_budget(two_way, seconds)
         alone = self._time_exchange(plan_one_way_transfers(self._firsts), at, seconds, "one way")
-        return two_way.latency + _seconds_without_latency(two_way, at) >= _HALF_DUPLEX_RATIO * alone
+        return two_way.latency + _compute_transmission_seconds(two_way, at) >= _HALF_DUPLEX_RATIO * alone
 
     def _measure_link_contention(self, link: LinkEstimate | None, seconds: float) -> float:
         """Measure how much concurrent messages slow each other down: 1 if two take twice as long as one."""
         pattern = plan_two_peer_exchange(self._hosts)
         if link is None or not pattern:
             return 1.0
-        at = _pick_largest_size_within_budget(link, seconds / 2)
+        at = _pick_message_size_within_budget(link, seconds / 2)
         both = self._time_exchange(pattern, at, seconds / 2, "two at once")
         return max(
-            0.5, (both - link.latency) / (2 * _seconds_without_latency(link, at))
+            0.5, (both - link.latency) / (2 * _compute_transmission_seconds(link, at))
         )  # two are never faster than one
 
     def _measure_single_worker_rate_fraction(self, link: LinkEstimate, seconds: float) -> float:
@@ -357,9 +357,9 @@ class LinkProbe:
         most = max(len(pattern.keys() & group) for group in group_by_host(len(self._hosts), self._hosts))
         if most == 1:
             return 1.0
-        at = _pick_largest_size_within_budget(link, seconds / most)
+        at = _pick_message_size_within_budget(link, seconds / most)
         took = self._time_exchange(pattern, at, seconds / most, "all workers between hosts")
-        return max(1 / most, (took - link.latency) / (most * _seconds_without_latency(link, at)))
+        return max(1 / most, (took - link.latency) / (most * _compute_transmission_seconds(link, at)))
 
     def _time_exchange(self, pattern: Pattern, timing: MessageTiming, seconds: float, label: str) -> float:
         """Return the median seconds of a few test transfers between the given peers, each started at a
@@ -383,7 +383,8 @@ class LinkProbe:
     def _compute_host_rates(self, times: Sequence[Times], size: int) -> tuple[float, ...]:
         """Return each host's link rate in bits per second, from the times of messages of ``size`` bytes.
 
-        Each worker counts with its fastest partner, and each host with its slowest worker.
+        A worker's rate is taken from its fastest transfer, so that a slow partner does not lower it. A host's
+        rate is that of its slowest worker.
         """
         middles = np.stack([np.median(own, axis=1) for own in times])
         fastest = np.where(middles > 0, middles, np.inf).min(axis=0)  # 0: it took no part
@@ -404,16 +405,17 @@ def choose_message_sizes(largest: int) -> list[int]:
     return [size for size in first if size < last[0] / 2] + last
 
 
-def _pick_largest_size_within_budget(link: LinkEstimate, seconds: float) -> MessageTiming:
-    """Return the timing of the largest measured message that can be sent several times within ``seconds``.
+def _pick_message_size_within_budget(link: LinkEstimate, seconds: float) -> MessageTiming:
+    """Pick a message size for a follow-up link test, and return its earlier timing.
 
-    If none can, return that of the smallest message that is large enough to show the link's rate.
+    It is the largest measured size that can be sent several times within ``seconds``. The fallback is the
+    smallest size that is large enough to show the link's rate.
     """
     large = [row for row in link.rows if row.bytes >= MIN_RATE_BYTES]
     return next((row for row in reversed(large) if row.seconds * _TARGET_REPEATS < seconds), large[0])
 
 
-def _seconds_without_latency(link: LinkEstimate, timing: MessageTiming) -> float:
+def _compute_transmission_seconds(link: LinkEstimate, timing: MessageTiming) -> float:
     """Return the seconds that a message takes at a link's rate, without the latency."""
     return timing.bytes * 8 / link.bits_per_second
 

@@ -59,7 +59,7 @@ MAX_RECORDS = 1000
 
 
 class StepRecord(NamedTuple):
-    """The timestamps of one step, in seconds since the end of the previous step."""
+    """The times at which the phases of one training step ended, in seconds since the previous step's end."""
 
     compute_seconds: float  # when the optimizer began: data, forward and backward, of all micro-batches
     forward_seconds: float | None  # when the (last) forward pass ended; None: no model was given
@@ -94,9 +94,11 @@ class _PendingStepTimestamps(NamedTuple):
 
 
 class StepTimer:
-    """Times an optimizer's steps, from its next step until :meth:`remove`.
+    """Records the forward, backward and optimizer times of training steps through hooks, until
+    :meth:`remove`.
 
-    Steps with an evaluation are not recorded. On a GPU it times the stream and does not synchronize.
+    Steps that include an evaluation are not recorded. On a GPU it uses stream events, so it does not
+    synchronize.
 
     Args:
         optimizer: a torch optimizer, decentralized or not; under a wrapper, the one inside.
@@ -154,7 +156,9 @@ class StepTimer:
         self._hooks = []
 
     def summarize(self) -> StepSummary:
-        """Return a summary of the recorded steps."""
+        """Return the compute, optimizer and gradient-ready times of the recorded steps as a
+        :class:`StepSummary`.
+        """
         dtype = max(
             self._bytes_by_dtype, key=lambda dtype: self._bytes_by_dtype[dtype], default=torch.float32
         )

@@ -54,7 +54,7 @@ def bits_per_second(rate: str) -> float | None:
     match = _RATE.fullmatch(rate)
     bits = float(match[1]) * _SCALES[match[2]] if match else 0.0
     if bits <= 0:
-        raise _invalid_rate_error(f"{rate!r} was given as the rate of a link")
+        raise _make_invalid_rate_error(f"{rate!r} was given as the rate of a link")
     return bits
 
 
@@ -74,7 +74,7 @@ def normalize_rate(flag: str, text: str) -> str:
         return LINKS[typed.lower()]
     match = _TYPED_RATE.fullmatch(typed)
     if match is None:
-        raise _invalid_rate_error(f"{flag}={text!r} was given")
+        raise _make_invalid_rate_error(f"{flag}={text!r} was given")
     number, prefix = match[1], match[2].lower()
     known = f"{number}{prefix}bit"
     bits = bits_per_second(known) or 0.0
@@ -99,12 +99,12 @@ def format_rate(bits: float | None) -> str:
 
 
 def format_number(value: float) -> str:
-    """Format a number with four significant digits, or all its integer digits, and no exponent above 1."""
+    """Format a number with four significant digits; from 1000 on, with all its integer digits."""
     return f"{value:,.4g}" if value < 1000 else f"{value:,.0f}"
 
 
 def format_link_rate(text: str) -> str:
-    """Reformat a cluster's stored link rate for display."""
+    """Convert a link rate as stored in a cluster file into short text for display, such as ``25gbit``."""
     return format_rate(bits_per_second(text))
 
 
@@ -128,9 +128,9 @@ def check_range(flag: str, value: float, least: float, most: float, unit: str, q
     return value
 
 
-def _invalid_rate_error(given: str) -> SettingsError:
+def _make_invalid_rate_error(problem: str) -> SettingsError:
     return SettingsError(
-        given,
+        problem,
         f"expected a number above 0 with kbit, mbit, gbit or tbit (bits per second), or {', '.join(LINKS)}",
         "write for example 200mbit or 25gbit, or none for an unlimited link",
     )

@@ -32,7 +32,9 @@ _RENDEZVOUS = "is_host=0,last_call_timeout=3,keep_alive_interval=1,keep_alive_ma
 
 
 def preload() -> None:
-    """Let this program's fork server import the libraries once, so that a host starts within a second."""
+    """Import the training libraries once in the fork server, so that each emulated host starts within a
+    second.
+    """
     os.environ.setdefault("RUST_LOG", "error")
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     multiprocessing.set_forkserver_preload(_PRELOAD)
@@ -76,12 +78,13 @@ class Cluster:
         return self._network.address(self._get_host_index(target)) if self._network else "127.0.0.1"
 
     def get_log_path(self, target: int | str) -> Path:
-        """Return the file with the output of a host."""
+        """Return the path of an emulated host's log file."""
         return self._folder / f"{target}.log"
 
     def start(self, target: int | str) -> None:
-        """Start the host with index ``target``, or else the coordinator, which keeps its address across
-        restarts.
+        """Start the processes of an emulated host, given by its index, or of the coordinator.
+
+        A restarted coordinator keeps its address.
         """
         if isinstance(target, int):
             self._fork_process(
@@ -117,7 +120,7 @@ class Cluster:
         self.processes[target] = process
 
     def signal(self, target: int | str, number: signal.Signals) -> None:
-        """Signal all processes of a host."""
+        """Send a POSIX signal to all processes of an emulated host."""
         if (process := self.processes.get(target)) is None:
             return
         with suppress(ProcessLookupError):
@@ -127,7 +130,7 @@ class Cluster:
             self.processes.pop(target).join()
 
     def connect(self, target: int | str, connected: bool) -> None:
-        """Cut or restore a host's link."""
+        """Connect an emulated host to the network or disconnect it, to simulate a network partition."""
         if self._network is not None:
             self._network.connect(self._get_host_index(target), connected)
 
@@ -154,15 +157,15 @@ def _kill_self_when_parent_exits() -> None:
         os.killpg(os.getpid(), signal.SIGKILL)
 
 
-def _run_coordinator(drill: Drill, bind: str, answer: Connection) -> None:
+def _run_coordinator(drill: Drill, bind_address: str, address_pipe: Connection) -> None:
     from hf_decentral.elastic.group import open_store  # the drill itself does without torch
 
     with ExitStack() as stack:
         if drill.mode == LIGHTHOUSE:
-            address = stack.enter_context(serve(bind, drill.heartbeat_timeout))
+            address = stack.enter_context(serve(bind_address, drill.heartbeat_timeout))
         else:
-            _store, address = open_store(split_address(bind)[0])
-        answer.send_bytes(address.encode())
+            _store, address = open_store(split_address(bind_address)[0])
+        address_pipe.send_bytes(address.encode())
         threading.Event().wait()
 
 

@@ -62,7 +62,7 @@ class Drill:
     faults: list[Fault] = field(default_factory=list)
 
     def schedule(self) -> list[Fault]:
-        """Check the settings, and return all faults in their order."""
+        """Validate the settings, and return the faults to inject in the order in which they occur."""
         least = {"hosts": 3 if self.random_faults else 1, "steps": max(1, 4 * self.random_faults), "width": 1}
         least |= {"processes": 1, "sleep": 0, "latency": 0, "random_faults": 0, "seed": 0}
         for name, bound in (*least.items(), ("heartbeat_timeout", 0.5)):
@@ -80,9 +80,9 @@ class Drill:
         )
 
     def _draw_random_faults(self) -> list[Fault]:
-        """Return random faults, each followed by the host's or coordinator's return.
+        """Return a random schedule of host and coordinator failures, each followed by a recovery.
 
-        The last host never fails, so that resource leaks show on it.
+        The last host never fails, so that it runs long enough to reveal resource leaks.
         """
         draw, gap, faults = random.Random(self.seed), self.steps // (self.random_faults + 1), []
         for number in range(1, self.random_faults + 1):

@@ -31,12 +31,12 @@ def run_drill(drill: Drill, show: Callable[[Event], None] = lambda event: None) 
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drill")))
         listener = stack.enter_context(socket.create_server(str(folder / "socket"), family=socket.AF_UNIX))
-        runner = _DrillRunner(drill, faults, Cluster(drill, folder, stack), show)
+        runner = _FaultInjectionRunner(drill, faults, Cluster(drill, folder, stack), show)
         runner.run(listener)
     return summarize(drill, runner.events)
 
 
-class _DrillRunner:
+class _FaultInjectionRunner:
     def __init__(
         self, drill: Drill, faults: list[Fault], cluster: Cluster, show: Callable[[Event], None]
     ) -> None:
@@ -72,14 +72,14 @@ class _DrillRunner:
                 self._inject_fault(self._faults.pop(0))
             self._release_waiting_hosts()
             self._reap_exited_hosts()
-            if problem := self._explain_stall():
+            if problem := self._explain_stalled_training():
                 self._record_event({"event": "failed", "slot": None, "message": problem})
                 return
 
     def _get_live_hosts(self) -> list[int]:
         return [slot for slot in self._cluster.processes if isinstance(slot, int) and slot not in self._down]
 
-    def _explain_stall(self) -> str:
+    def _explain_stalled_training(self) -> str:
         idle = self._elapsed_seconds() - self._step_at - self._drill.comm_timeout - self._drill.sleep
         if (
             idle > 10

@@ -25,7 +25,7 @@ def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
             by_step[event["step"]].append(event)
     firsts = [by_step[step][0] for step in sorted(by_step)]
     durations = [
-        b["seconds"] - a["seconds"] - _injected_delay_seconds(a, by_step[a["step"]])
+        b["seconds"] - a["seconds"] - _compute_injected_delay_seconds(a, by_step[a["step"]])
         for a, b in pairwise(firsts)
     ]
     typical = statistics.median(durations) if durations else 0.0
@@ -54,10 +54,10 @@ def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
     }
 
 
-def _injected_delay_seconds(first: Event, reports: list[Event]) -> float:
+def _compute_injected_delay_seconds(first_report: Event, reports: list[Event]) -> float:
     """Return the seconds for which the test itself paused a step, which do not count as recovery time."""
     answered = [event["seconds"] + event["held_seconds"] for event in reports if "held_seconds" in event]
-    return float(min(answered, default=first["seconds"]) - first["seconds"])
+    return float(min(answered, default=first_report["seconds"]) - first_report["seconds"])
 
 
 def _summarize_resource_usage(samples: list[dict[str, int]]) -> dict[str, list[int]]:

@@ -22,7 +22,7 @@ _VOCABULARY, _CONTEXT, _ROWS, _HELD_OUT = 256, 16, 20_000, 128
 class StepReporterCallback(transformers.TrainerCallback, logging.Handler):
     """Reports each training step to the process that injects faults, and waits for its answer.
 
-    Faults therefore hit the same step under any load.
+    The wait makes a fault hit its scheduled step however busy the machine is.
     """
 
     def __init__(self, folder: str, slot: int, sleep: float) -> None:
@@ -44,7 +44,9 @@ class StepReporterCallback(transformers.TrainerCallback, logging.Handler):
             self.report(record.event, message=record.getMessage())
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Report the step with a checksum of the state, then sleep in place of computing."""
+        """Report the step and a checksum of the training state to the fault injector, then sleep to emulate
+        compute time.
+        """
         process = psutil.Process()
         usage = {"memory_bytes": process.memory_info().rss, "threads": process.num_threads()}
         usage["files"] = process.num_fds()
@@ -61,7 +63,9 @@ def checksum(tensors: list[Any]) -> int:
 
 
 def make_markov_dataset(count: int, seed: int) -> Any:
-    """Return rows in which each token has four possible successors, so the best loss is ln 4."""
+    """Return random token sequences in which each token has four possible successors, so the lowest possible
+    loss is ln 4.
+    """
     generator = torch.Generator().manual_seed(seed)
     strides = torch.randint(1, 5, (count, _CONTEXT), generator=generator)
     tokens = (torch.randint(_VOCABULARY, (count, 1), generator=generator) + strides.cumsum(1)) % _VOCABULARY
