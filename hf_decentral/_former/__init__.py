@@ -23,35 +23,36 @@ from hf_decentral._former.signatures import PATCHES
 _PACKAGE = "hf_decentral."
 
 
-def _list_moved_names_in(module: str, table: dict[str, Any]) -> list[str]:
+def _list_names_moved_from(module: str, table: dict[str, Any]) -> list[str]:
     return [old.rpartition(".")[2] for old in table if old.rpartition(".")[0] == module]
 
 
-def _warn_moved(old: str, homes: Sequence[str]) -> None:
-    if successors := [_PACKAGE + home for home in homes if not home.startswith("_former")]:
-        warnings.warn(f"{_PACKAGE}{old} moved to {', '.join(successors)}", FutureWarning, stacklevel=3)
+def _warn_name_moved(old_name: str, new_locations: Sequence[str]) -> None:
+    if successors := [_PACKAGE + home for home in new_locations if not home.startswith("_former")]:
+        warnings.warn(f"{_PACKAGE}{old_name} moved to {', '.join(successors)}", FutureWarning, stacklevel=3)
 
 
-def _forward_moved_names(module: ModuleType, homes: Sequence[ModuleType] = ()) -> None:
-    """Give a module a ``__getattr__`` that finds names which have moved: first in the tables of moves, then
-    in ``homes``, the modules that replaced it.
+def _forward_moved_names(module: ModuleType, successor_modules: Sequence[ModuleType] = ()) -> None:
+    """Give a module a ``__getattr__`` that keeps names importable from it after they have moved elsewhere.
+
+    A name is looked up in ``moved.NAMES`` and ``moved.MODULES``, then in ``successor_modules``.
     """
     short, fallback = module.__name__.removeprefix(_PACKAGE), vars(module).get("__getattr__")
 
     def find(name: str) -> Any:
         old = f"{short}.{name}"
         if old in NAMES:
-            _warn_moved(old, [NAMES[old]])
+            _warn_name_moved(old, [NAMES[old]])
             return resolve_name(_PACKAGE + NAMES[old])
         if old in MODULES:
             return import_module(_PACKAGE + old)
-        if name == "__all__" and homes:
-            exported = (item for home in homes for item in getattr(home, name, dir(home)))
+        if name == "__all__" and successor_modules:
+            exported = (item for home in successor_modules for item in getattr(home, name, dir(home)))
             return [
                 *(item for item in exported if not item.startswith("_")),
-                *_list_moved_names_in(short, NAMES),
+                *_list_names_moved_from(short, NAMES),
             ]
-        for home in homes:
+        for home in successor_modules:
             if not name.startswith("__") and hasattr(home, name):
                 return getattr(home, name)
         if fallback is not None:
@@ -59,7 +60,7 @@ def _forward_moved_names(module: ModuleType, homes: Sequence[ModuleType] = ()) -
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     vars(module)["__getattr__"] = find
-    if _list_moved_names_in(short, MODULES):
+    if _list_names_moved_from(short, MODULES):
         vars(module).setdefault("__path__", [])  # only packages have submodules
 
 
@@ -70,11 +71,11 @@ class _MovedModuleLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__.removeprefix(_PACKAGE)
-        _warn_moved(old, MODULES[old])
+        _warn_name_moved(old, MODULES[old])
         _forward_moved_names(module, [import_module(_PACKAGE + home) for home in MODULES[old]])
 
 
-class _PatchingLoader(Loader):
+class _BackwardCompatLoader(Loader):
     """An import loader that loads a module as usual, then adds the names and signatures of earlier
     releases.
     """
@@ -107,11 +108,11 @@ class _LegacyImportFinder(MetaPathFinder):
             return ModuleSpec(fullname, _MovedModuleLoader())
         if short in ("timing", "simulator"):
             import_module(f"{__name__}.timing_signatures")  # adds to PATCHES
-        if not (short in PATCHES or _list_moved_names_in(short, MODULES | NAMES)):
+        if not (short in PATCHES or _list_names_moved_from(short, MODULES | NAMES)):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and spec.loader is not None:
-            spec.loader = _PatchingLoader(spec.loader)
+            spec.loader = _BackwardCompatLoader(spec.loader)
         return spec
 
 

@@ -19,7 +19,10 @@ from hf_decentral.topology.base import Hosts, Topology
 
 
 class AllReduced:
-    """Averages gradients with All-Reduce, from the start or from step ``begins`` on."""
+    """Averages gradients with All-Reduce; kept for programs written against earlier releases.
+
+    If ``begins`` is given, training uses gossip until that step and All-Reduce from then on.
+    """
 
     def __init__(self, averaging: str, begins: int | None = None) -> None:
         self.begins = begins
@@ -53,8 +56,9 @@ class AllReduced:
         self._sync._wire_dtype = dtype or self._sync._wire_dtype
 
     def rounds(self, schedule: str, workers: int, hosts: Hosts) -> Topology:
-        """Return the gossip topology of ``schedule``; if the schedule switches to All-Reduce, gossip ends at
-        that step.
+        """Build the gossip topology from ``schedule``, a string that names topologies and their steps.
+
+        If the schedule switches to All-Reduce at some step, the topology's gossip ends there.
         """
         first, begins = split_all_reduce_switch(schedule)
         return (
@@ -64,7 +68,9 @@ class AllReduced:
         )
 
     def follow(self, optimizer: Any, model: Any) -> None:
-        """Make an optimizer switch from gossip to All-Reduce at step ``begins``, if that is set."""
+        """Make an optimizer switch from gossip to All-Reduce at step ``self.begins``; do nothing if the run
+        has no such switch.
+        """
         if self.begins is not None:
             schedule_global_average(self.begins, optimizer, model)
             self.watch(optimizer)

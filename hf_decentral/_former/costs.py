@@ -83,8 +83,8 @@ def hierarchical_exchange(per_host: int, size: float, inside: Wire, between: Wir
 
 
 def aer_rounds(per_host: int, size: float, inside: Wire, between: Wire) -> tuple[float, float]:
-    """Return the seconds of the two kinds of round in the Alternating Exponential Ring (AER) topology:
-    averaging over two hosts, and within one host.
+    """Return the seconds to average ``size`` bytes across two hosts, and within one host. These are the two
+    kinds of round in the Alternating Exponential Ring (AER) topology.
     """
     if per_host == 1:
         return between.both_ways(size), 0.0
@@ -96,10 +96,10 @@ def aer_rounds(per_host: int, size: float, inside: Wire, between: Wire) -> tuple
 
 
 def gossip_step(compute: float, exchanges: Sequence[float]) -> float:
-    """Return the mean seconds of a gossip step whose exchange overlaps with compute.
+    """Return the mean seconds of a gossip step whose communication overlaps with compute.
 
-    This is the mean of ``max(compute, exchange)`` over the topology's rounds, if all workers compute equally
-    long and send at the same time.
+    ``compute`` is the compute time, and ``exchanges`` the communication time of each round of the topology; a
+    step takes the longer of the two. All workers are assumed to compute equally long and send at once.
     """
     return math.fsum(max(compute, seconds) for seconds in exchanges) / len(exchanges)
 

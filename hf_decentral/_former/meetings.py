@@ -62,7 +62,7 @@ class Meetings:
         deadline_seconds: the timeout for a worker that does not respond.
 
     Attributes:
-        steps: local steps of this worker.
+        steps: the number of optimizer steps that this worker has taken.
         averages: the number of averages it took part in.
         sent_bytes: the bytes it has sent.
         waited_seconds: the time it has waited for other workers.
@@ -70,7 +70,7 @@ class Meetings:
     Raises:
         SettingsError: ``neighbours`` does not have one entry per worker.
         ParameterError: parameters of several dtypes, or of integers.
-        TopologyError: the pairs of an odd and an even worker do not connect all of them.
+        TopologyError: the links between odd and even ranks, the only ones used, do not connect all workers.
         MismatchError: the workers have different parameters.
     """
 
@@ -99,7 +99,7 @@ class Meetings:
         self._background = BackgroundThread()
         self._meeting: Callable[[], None] | None = None
         self._servers: dict[int, threading.Thread] = {}
-        self._copy_from_model()
+        self._copy_parameters_from_model()
         for active in [i for i, near in enumerate(pairs) if self.worker in near]:
             thread = threading.Thread(
                 target=self._serve_requests, args=(active,), name=f"hf_decentral meets {active}", daemon=True
@@ -143,27 +143,29 @@ class Meetings:
         with self._writing:
             self._copy_to_model()
             yield
-            self._copy_from_model()
+            self._copy_parameters_from_model()
         self.steps += 1
         self._start_average()
 
     def close(self) -> None:
-        """Stop averaging. A worker that only answers requests keeps doing so until all its neighbours that
-        send them have closed too.
+        """Stop averaging with other workers.
+
+        Some workers only answer their neighbours' requests to average. On these, the call keeps answering
+        until all those neighbours have closed too.
 
         Raises:
-            PeerLost: one of them did not respond within the deadline, or its connection broke.
+            PeerLost: a neighbour did not respond within the deadline, or its connection broke.
         """
         if self._ended:
             return
         self._ended = True
         self._finish_average()
         for partner in self._partners:
-            self._capture_errors(
+            self._run_and_store_error(
                 partner, partial(self._send, _make_message_header(_GOODBYE), partner, _HEADER)
             )
         self._raise_stored_error()
-        self._wait_for_neighbours()
+        self._wait_for_neighbours_to_close()
         with self._writing:
             self._copy_to_model()
 
@@ -173,7 +175,7 @@ class Meetings:
             u = draw_uniform(self._seed, self.steps, self.worker, RandomStream.PARTNER)
             partner = self._partners[int(u * len(self._partners))]
             self._meeting = self._background.begin(
-                lambda: self._capture_errors(partner, lambda: self._request_average(partner))
+                lambda: self._run_and_store_error(partner, lambda: self._request_average(partner))
             )
 
     def _finish_average(self) -> None:
@@ -199,7 +201,7 @@ class Meetings:
         """Answer the averaging requests of worker ``requester`` until it closes; runs in a background
         thread.
         """
-        self._capture_errors(requester, lambda: self._answer_requests(requester))
+        self._run_and_store_error(requester, lambda: self._answer_requests(requester))
 
     def _answer_requests(self, requester: int) -> None:
         header = _make_message_header(_MEET)
@@ -221,7 +223,7 @@ class Meetings:
         if tag != _HEADER:
             self.sent_bytes += tensor.numel() * tensor.element_size()
 
-    def _capture_errors(self, peer: int, communicate: Callable[[], None]) -> None:
+    def _run_and_store_error(self, peer: int, communicate: Callable[[], None]) -> None:
         """Run ``communicate`` and store its error for the training thread; network errors become PeerLost."""
         began = time.perf_counter()
         try:
@@ -239,7 +241,7 @@ class Meetings:
         if self._error is not None:
             raise self._error
 
-    def _wait_for_neighbours(self) -> None:
+    def _wait_for_neighbours_to_close(self) -> None:
         """Wait until all neighbours that send averaging requests have closed.
 
         Time out only if none of them makes progress.
@@ -277,7 +279,7 @@ class Meetings:
             p.copy_(view)
 
     @torch.no_grad()
-    def _copy_from_model(self) -> None:
+    def _copy_parameters_from_model(self) -> None:
         for p, view in zip(self._params, self._views, strict=True):
             view.copy_(p)
 

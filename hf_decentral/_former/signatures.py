@@ -25,16 +25,18 @@ PATCHES: dict[str, list[Callable[[ModuleType], None]]] = defaultdict(list)
 """The functions to apply to a module after its import, by module name."""
 
 
-def _register_patch(target: str, make: Function) -> None:
-    """Schedule a patch for when its module is imported: ``target`` (``module:name`` or ``module:Class.name``)
-    is replaced by ``make(current value or None)``.
+def _register_patch(target: str, make_replacement: Function) -> None:
+    """Arrange for the attribute ``target`` to be replaced when its module is imported.
+
+    ``target`` is ``module:name`` or ``module:Class.name``. ``make_replacement`` receives its current value
+    (None if it has none) and returns the new one.
     """
     home, _, path = target.partition(":")
     cls, _, name = path.rpartition(".")
 
     def apply(module: ModuleType) -> None:
         owner = getattr(module, cls) if cls else module
-        setattr(owner, name, make(getattr(owner, name, None)))
+        setattr(owner, name, make_replacement(getattr(owner, name, None)))
 
     PATCHES[home].append(apply)
 
@@ -84,9 +86,9 @@ def _accept_old_argument_names(target: str, **new: str) -> None:
 
 
 def _declare_former_keywords(target: str, keywords: str) -> None:
-    """Record that the function ``target`` handles these old keyword arguments itself.
+    """Mark the function ``target`` as still accepting these keyword arguments of earlier releases.
 
-    It runs in every step, so it is not wrapped in an adapter.
+    Use it for a function that handles them itself, because it runs too often to be wrapped in an adapter.
     """
 
     def mark(current: Function) -> Function:
@@ -102,19 +104,20 @@ def _accept_old_field_names(cls: str, **new: str) -> None:
         _add_class_attribute(f"{cls}.{old}", property(attrgetter(name)))
 
 
-def _add_alias(home: str, old: str, new: str) -> None:
-    """Keep ``old`` as an alias of the renamed function, class or method ``new``.
+def _add_alias(location: str, old_name: str, new_name: str) -> None:
+    """Keep ``old_name`` working as an alias of the renamed function, class or method ``new_name``.
 
-    A method's alias calls a subclass's override, if there is one.
+    ``location`` is ``module`` or ``module:Class``. If a subclass overrides the method under its new name, the
+    alias calls that override.
     """
-    name, _, cls = home.partition(":")
+    name, _, cls = location.partition(":")
 
     def apply(module: ModuleType) -> None:
         owner = getattr(module, cls) if cls else module
-        alias = current = getattr(owner, new)
+        alias = current = getattr(owner, new_name)
         if cls and isfunction(current):
-            alias = wraps(current)(lambda self, *args, **kwargs: getattr(self, new)(*args, **kwargs))
-        setattr(owner, old, alias)
+            alias = wraps(current)(lambda self, *args, **kwargs: getattr(self, new_name)(*args, **kwargs))
+        setattr(owner, old_name, alias)
 
     PATCHES[name].append(apply)
 
@@ -142,7 +145,7 @@ _declare_former_keywords("transport.processes:Processes.start", "lane")
 
 
 @_register_adapter("engine.attach:decentralize", "early")
-def _drop_early_argument(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
+def _drop_obsolete_early_keyword(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
     if early:
         warnings.warn("early=True has no effect: the update runs in step()", FutureWarning, stacklevel=3)
     return current(*args, **kwargs)
@@ -168,8 +171,10 @@ def _has_legacy_land_signature(land: Function | None) -> bool:
 
 
 def _adapt_legacy_land_callback(exchange: Function, land: Function) -> tuple[Function, Function]:
-    """Adapt an averaging method to the old callback signature ``land(x, arrived, sent, state)``: return
-    ``exchange`` and ``land`` wrapped so that a copy of the sent parameters is passed as ``sent``.
+    """Adapt the callbacks of a custom averaging method that was written for an earlier release.
+
+    ``exchange`` sends the parameters, and ``land`` merges what arrives. The old ``land(x, arrived, sent,
+    state)`` also took the parameters as they were sent, so the returned wrappers keep a copy and pass it on.
     """
     sent = {}
 
@@ -214,9 +219,9 @@ def _adapt_averaging_init(
 
 
 def _cast_numeric_defaults(defaults: Sequence[Any], is_integer: Sequence[bool]) -> tuple[Any, ...]:
-    """Convert each numeric default to int if its entry in ``is_integer`` is true, else to float.
+    """Convert each numeric default argument to int if its entry in ``is_integer`` is true, else to float.
 
-    Earlier releases passed such flags; now a default's type says which numbers are allowed.
+    Earlier releases marked integer-only arguments with such booleans; today the default's type marks them.
     """
     kinds = {position: int for position, integer in enumerate(is_integer) if integer}
     return tuple(kinds.get(k, float)(x) if isinstance(x, int | float) else x for k, x in enumerate(defaults))

@@ -36,10 +36,10 @@ DEFAULT_CLUSTER = Cluster("gaussian(1, 0.1)")
 
 
 def _build_neighbour_topology(setup: SimulationSettings) -> Topology:
-    """Return the topology that defines each worker's neighbours, ignoring the algorithm's communication
-    period.
+    """Return the graph from which asynchronous workers pick their neighbours: the run's topology, built as if
+    they communicated in every step.
 
-    Raise if it has a step-based schedule, since asynchronous workers share no step count.
+    Raise SettingsError if the topology follows a schedule of steps, since these workers share no step count.
     """
     graph: Topology = make_decentralize_arguments(
         replace(setup, algorithm=replace(setup.algorithm, period=1))
@@ -52,11 +52,11 @@ def _build_neighbour_topology(setup: SimulationSettings) -> Topology:
 
 
 class Asynchronous:
-    """A simulated asynchronous run, with the interface of
-    :class:`~hf_decentral.simulator.lockstep.Simulation`.
+    """A simulated run in which each worker trains at its own pace. It has the same interface as the
+    synchronous :class:`~hf_decentral.simulator.lockstep.Simulation`.
 
-    One step is as much work as a synchronous one: as many local steps as there are workers, taken by
-    whichever finish first.
+    With ``W`` workers, one :meth:`step` is ``W`` optimizer steps in total, as in a synchronous run. Fast
+    workers take more of them than slow ones.
     """
 
     def __init__(
@@ -116,7 +116,9 @@ class Asynchronous:
         return self._loss
 
     def step(self) -> None:
-        """Run the event loop for as many more local steps as there are workers."""
+        """Advance the simulation until the workers have together taken one optimizer step per worker; fast
+        workers may take several, and slow ones none.
+        """
         self.between_steps = False
         self._losses.clear()
         self._pairs.drive(self._replicas, updates=self._pairs.updates + self.setup.workers)
@@ -201,8 +203,9 @@ class Asynchronous:
         }
 
     def _compute_flat_gradients(self, x: Tensor, workers: Sequence[int], steps: Sequence[int]) -> Tensor:
-        """Return one flat gradient per given worker; a non-finite one becomes a row of NaN, so that its step
-        is skipped.
+        """Return the gradients of ``workers`` at the parameters ``x``, as one flat row per worker.
+
+        A gradient that is not finite is filled with NaN, which marks that worker's step to be skipped.
         """
         losses, grads, bad = self._compute_gradients(x, workers, steps)
         self.skipped += len(bad)
@@ -214,8 +217,11 @@ class Asynchronous:
     def _compute_gradients(
         self, x: Tensor, workers: Sequence[int], steps: Sequence[int]
     ) -> tuple[Tensor, dict[str, Tensor], list[int]]:
-        """Return the given workers' losses and gradients, each on the batch of its own step count, and the
-        rows that are not finite.
+        """Compute the losses and gradients of ``workers`` at the flat parameters ``x``; ``steps`` holds each
+        worker's step count, which selects its batch.
+
+        Return the losses, the gradients by parameter name, and the positions in ``workers`` with a NaN or
+        infinity.
         """
         batches = {step: self._shards.draw_batch(step, self.setup.batch) for step in set(steps)}
         samples = torch.stack([batches[step][w] for w, step in zip(workers, steps, strict=True)])

@@ -25,14 +25,15 @@ class Problem:
 
     Attributes:
         name: the name shown in tables.
-        model: every worker starts from its parameters. Buffers must not change in a forward pass.
-        loss: ``loss(model(inputs), targets)`` is the mean over a batch, as a scalar tensor.
-        train: ``N`` samples, which are split among the workers.
-        valid: samples on which the mean of the workers is evaluated.
-        batch: samples per worker and step.
+        model: the model that every worker starts from. Its buffers must not change in a forward pass.
+        loss: the loss function; ``loss(model(inputs), targets)`` returns the batch mean as a scalar tensor.
+        train: the inputs and targets of the ``N`` training samples, which are split among the workers.
+        valid: the validation inputs and targets, on which the average of the workers' models is evaluated.
+        batch: the batch size of each worker.
         optimum: the smallest validation loss, if it is known.
-        groups: ``[N]``, an integer group for each training sample, by which shards are skewed. None: the
-            class for classification, else deciles of the data by target or position.
+        groups: an integer group id for each training sample, ``[N]``. In a non-IID split, each worker gets
+            mostly a few groups. The default is the class for classification, else the sample's decile by
+            target or position.
 
     Raises:
         DataError: there are no data, or not one target for each input.
@@ -95,11 +96,12 @@ def hash_tensors(tensors: Iterable[Tensor], extra: object = "") -> str:
 
 
 def describe_object_stably(obj: object) -> str:
-    """Return a string that identifies an object across runs: its ``str`` without memory addresses, plus the
-    bytecode of a function.
+    """Return a string that identifies an object and is the same in every process: its ``str`` without memory
+    addresses, plus the bytecode if it is a function.
 
-    Checkpoints store this for the loss and the model. Renaming a built-in loss, a model's class or its
-    submodules, or editing a loss's docstring, therefore invalidates them.
+    A checkpoint stores this string for the loss and the model, and loads only if it still matches. So
+    renaming a built-in loss, a model's class or its submodules, or editing a loss's docstring, invalidates
+    existing checkpoints.
     """
     code = getattr(obj, "__code__", None)
     body = "" if code is None else f" {code.co_code.hex()} {code.co_names} {code.co_consts}"

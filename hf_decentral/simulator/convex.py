@@ -58,17 +58,17 @@ def build_logistic_problem(
 
 
 class Diagonal(nn.Module):
-    """The model of the quadratic problem: its only parameter is a vector ``x``, and it outputs the distance
-    from a sample's target, scaled in each dimension.
+    """The model of the synthetic quadratic problem: a parameter vector ``x`` that should approach each
+    sample's target vector.
 
-    The output is ``sqrt(a) * (x - z B)``; squared and halved, that is a quadratic with curvature ``a``. The
-    targets ``z B`` of samples ``z`` lie in a low-dimensional subspace, so a sample is only a few values and
+    For a sample ``z``, the target is ``z B`` and the output is the scaled residual ``sqrt(a) * (x - z B)``.
+    Half its squared norm is a quadratic with the diagonal Hessian ``a``. Since ``z`` has only a few values,
     the data stay small even for a million parameters.
 
     Args:
         start: the initial ``x``, ``[dim]``.
-        basis: ``B``, ``[directions, dim]``.
-        curvature: ``a``, ``[dim]``.
+        basis: the matrix ``B`` that maps a sample to its target, ``[directions, dim]``.
+        curvature: the Hessian's diagonal ``a``, ``[dim]``.
     """
 
     basis: Tensor
@@ -106,15 +106,15 @@ def build_quadratic_problem(
     """Build a synthetic quadratic problem with a known optimum. The loss of parameters ``x`` is
     ``mean_i w_i sum_d a_d (x_d - t_id)^2 / 2``, for sample weights ``w``, curvatures ``a`` and targets ``t``.
 
-    Its minimum is at the weighted mean of the targets ``t_i``. Samples come from :data:`GROUPS` groups, in
-    which workers with skewed shards differ.
+    Its minimum is at the weighted mean of the targets ``t_i``. Samples come from :data:`GROUPS` groups;
+    in a non-IID split, each worker gets mostly a few of them.
 
     Args:
         dim, samples: number of parameters and of training samples.
-        condition: largest over smallest curvature; ``a_d`` goes from ``1 / condition`` to 1.
-        spread, noise: standard deviation of the groups' targets, and of the samples' within a group.
-        unequal: largest over smallest weight ``w_i`` of the groups. With 1, all workers have the same
-            curvature, and their mean does not depend on the topology.
+        condition: the condition number; the curvatures ``a_d`` range from ``1 / condition`` to 1.
+        spread, noise: the standard deviation of the targets between groups, and within one group.
+        unequal: the ratio of the largest to the smallest sample weight ``w_i``, which varies by group. With
+            1, all workers have the same curvature, so their mean model does not depend on the topology.
         batch: samples per worker and step.
 
     Raises:

@@ -14,7 +14,9 @@ from hf_decentral.timing.cluster import Cluster, Vector
 
 @dataclass(frozen=True)
 class DeadlineCluster(Cluster):
-    """A cluster whose workers stop computing at a deadline."""
+    """A timing model of a cluster in which each worker's gradient computation is cut off after ``deadline``
+    seconds per step, so slow workers use only part of their batch.
+    """
 
     deadline: float = math.inf
 
@@ -31,10 +33,10 @@ class DeadlineCluster(Cluster):
 def apply_compute_deadline(
     cluster: Cluster | None, deadline: float | None, setup: SimulationSettings
 ) -> Cluster | None:
-    """Return the cluster with each step's compute time capped at ``deadline``, or at the algorithm's default
-    deadline if it has one.
+    """Return the cluster with each step's compute time capped at ``deadline`` seconds.
 
-    Raise if the deadline cannot apply to this run.
+    If ``deadline`` is None, an algorithm that needs one gets the mean compute time, and any other runs
+    uncapped. Raise SettingsError if a deadline cannot apply to this run.
     """
     if deadline is None:
         if cluster is None or not setup.algorithm.deadline:

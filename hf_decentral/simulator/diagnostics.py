@@ -13,11 +13,17 @@ from hf_decentral.simulator.gradients import WorkerGradientComputer
 def measure_diagnostics(
     gradients: WorkerGradientComputer, x: Mapping[str, Tensor], worker_samples: Tensor, lr: float
 ) -> dict[str, float | None]:
-    """Measure how the workers' disagreement affects training: return sharpness, SAM error, effective learning
-    rate and gossip noise.
+    """Measure how the differences between the workers' parameters affect training.
 
-    ``x`` holds parameters ``[workers, *shape]``, and ``worker_samples`` each worker's sample indices
+    ``x`` holds the parameters ``[workers, *shape]``, and ``worker_samples`` each worker's sample indices
     ``[workers, batch]``.
+
+    Returns:
+        sharpness: the workers' mean loss minus the loss of their mean model.
+        sam_error: the norm of the part of the mean gradient that changes sign if the workers' parameters are
+            mirrored about their mean. A view of gossip as sharpness-aware minimization (SAM) omits it.
+        effective_lr: ``lr``, scaled by the workers' mean gradient projected onto the mean model's gradient.
+        gossip_noise: the squared distance between SGD updates with those two gradients.
     """
 
     def mean_at(scale: float, samples: Tensor) -> tuple[float, Tensor]:

@@ -71,8 +71,8 @@ def simulate(
 
     Args:
         problem, algorithm, topology: names or objects; some algorithms have their own topology.
-        seed: of shards and batches, and of a problem or a random topology given by name.
-        skew: alpha of Dirichlet-skewed shards (0.1 is strong); None: an IID split.
+        seed: seeds the data split, the batches, and a problem or random topology given by name.
+        skew: the Dirichlet alpha of a non-IID data split (0.1 is strong); None: an IID split.
         batch, record: samples per worker and step, and steps between measurements; None: the defaults.
         nan: ``"stop"`` if a worker's gradient is not finite, or ``"skip"`` the local step of that worker.
         cluster, deadline: compute times, links and hosts; the seconds after which a batch is cut short.
@@ -89,27 +89,30 @@ def simulate(
     size = problem.batch if batch is None else batch
     every = max(1, steps // DEFAULT_POINTS) if record is None else record
     _check_arguments({"workers": workers, "steps": steps, "batch": size, "record": every}, seed, nan)
-    algorithm = _build_algorithm(algorithm, changes)
+    algorithm = _build_algorithm_with_overrides(algorithm, changes)
     members = _build_membership_schedule(deaths, joins, workers, steps, algorithm)
     hosts, skip = None if cluster is None else cluster.hosts, nan == "skip"
     setup = SimulationSettings(
         problem, algorithm, topology, workers, size, seed, skew, skip, hosts, members, diagnostics
     )
-    cluster = apply_compute_deadline(cluster, deadline, setup)
-    return _run_simulation(setup, cluster, steps, every, progress, save)
+    return _run_simulation(
+        setup, apply_compute_deadline(cluster, deadline, setup), steps, every, progress, save
+    )
 
 
 def _run_simulation(
     setup: SimulationSettings,
     cluster: Cluster | None,
     steps: int,
-    record: int,
+    record_every: int,
     progress: Callable[[int], None] | None,
-    save: Path | None,
+    checkpoint_path: Path | None,
 ) -> Run:
-    """Run the simulation, resuming from ``save`` if that file exists."""
+    """Run a simulation to its last step and return its result; resume if ``checkpoint_path`` exists."""
     checkpoint = (
-        None if save is None else SimulationCheckpoint(save, _describe_run(setup, steps, record, cluster))
+        None
+        if checkpoint_path is None
+        else SimulationCheckpoint(checkpoint_path, _describe_run(setup, steps, record_every, cluster))
     )
     state = None if checkpoint is None else checkpoint.load()
     if state is not None and "run" in state:
@@ -122,9 +125,8 @@ def _run_simulation(
         simulation.load_state_dict({"clock": state.get("clock"), **state["simulation"]})
         points = [Point(**point) for point in state["points"]]
         del state
-    seconds = _run_steps(
-        simulation, _iterate_timed_steps(simulation, steps, record, points), points, progress, checkpoint
-    )
+    step_iterator = _iterate_timed_steps(simulation, steps, record_every, points)
+    seconds = _run_steps(simulation, step_iterator, points, progress, checkpoint)
     run = Run(
         problem=setup.problem.name,
         algorithm=str(setup.algorithm),
@@ -175,16 +177,19 @@ def _run_steps(
 
 
 def _iterate_timed_steps(
-    simulation: Simulation | Asynchronous, steps: int, record: int, points: list[Point]
+    simulation: Simulation | Asynchronous, steps: int, record_every: int, points: list[Point]
 ) -> Iterator[float]:
-    """Take one step at a time and yield its duration; append a measurement every ``record`` steps."""
+    """Advance the simulation one step at a time, and yield the real seconds that each step took.
+
+    Every ``record_every`` steps, evaluate the run and append the metrics to ``points``.
+    """
     while True:
         begun = perf_counter()
         train_loss = simulation.compute_train_loss()
         computed = perf_counter() - begun
         step = simulation.done
         # A run that was stopped after a measurement has it already.
-        if (step % record == 0 or step == steps) and not (points and points[-1].step == step):
+        if (step % record_every == 0 or step == steps) and not (points and points[-1].step == step):
             loss, accuracy = simulation.evaluate()
             # The distance first: it waits for the messages in flight, whose bytes are then known.
             distance = simulation.measure_consensus_distance()
@@ -207,18 +212,22 @@ def _measure_live_worker_diagnostics(simulation: Simulation | Asynchronous) -> d
     )
 
 
-def _build_algorithm(given: str | Algorithm, changes: AlgorithmOverrides) -> Algorithm:
-    if unknown := changes.keys() - AlgorithmOverrides.__annotations__.keys():
+def _build_algorithm_with_overrides(
+    name_or_algorithm: str | Algorithm, overrides: AlgorithmOverrides
+) -> Algorithm:
+    if unknown := overrides.keys() - AlgorithmOverrides.__annotations__.keys():
         raise unknown_name("setting of an algorithm", min(unknown), AlgorithmOverrides.__annotations__)
-    algorithm = algorithms.build(given) if isinstance(given, str) else given
-    if (delay := changes.get("delay")) is not None:
+    algorithm = (
+        algorithms.build(name_or_algorithm) if isinstance(name_or_algorithm, str) else name_or_algorithm
+    )
+    if (delay := overrides.get("delay")) is not None:
         if algorithm.alone:
             raise out_of_range("delay", delay, f"none: {algorithm} has no global step", "omit it")
         algorithm = replace(algorithm, delay=delay)
-    algorithm = algorithm.with_period(changes.get("period")).with_settings(
-        changes.get("order"), changes.get("averaging")
+    algorithm = algorithm.with_period(overrides.get("period")).with_settings(
+        overrides.get("order"), overrides.get("averaging")
     )
-    lr = changes.get("lr")
+    lr = overrides.get("lr")
     return algorithm if lr is None else replace(algorithm, lr=lr)
 
 

@@ -23,7 +23,7 @@ DELAYS = ("sublinear", "linear", "polynomial")  # how fast the delays of Decayin
 class AsyncMessagingAlgorithm(Pairs):
     """Base class of simulated asynchronous algorithms whose workers send one-way messages.
 
-    Tensors in messages are shared, so never modify them.
+    A message holds its tensors by reference, so neither sender nor receiver may modify them.
     """
 
     # The attributes of a subclass to checkpoint; their names are stored as keys.
@@ -48,7 +48,10 @@ class AsyncMessagingAlgorithm(Pairs):
         self._posted = self._sent = 0
 
     def init_state(self, *arguments: Any) -> None:
-        """Initialize the algorithm's state from the arguments in its name, such as the 4 of ``server(4)``."""
+        """Initialize the algorithm's state before the first step; a hook for subclasses.
+
+        ``arguments`` are parsed from the string that selects the algorithm, such as the 4 of ``"server(4)"``.
+        """
 
     @property
     def sent_bytes(self) -> float:
@@ -85,9 +88,9 @@ class AsyncMessagingAlgorithm(Pairs):
             done = max(done, self._busy[link])
         self._free_at[sender] = max(self._free_at[sender], done + latency)
         self._sent += values.nbytes
-        self._schedule_delivery(done + latency, receiver, sender, values, *extra)
+        self._schedule_message_delivery(done + latency, receiver, sender, values, *extra)
 
-    def _schedule_delivery(self, time: float, receiver: int, *message: Any) -> None:
+    def _schedule_message_delivery(self, time: float, receiver: int, *message: Any) -> None:
         self._posted += 1
         self._mail[self._posted] = self._lives[receiver], message
         self._schedule_message_arrival(time, receiver, self._posted)
@@ -100,14 +103,14 @@ class AsyncMessagingAlgorithm(Pairs):
     def _receive_message(self, worker: int, *message: Any) -> None:
         raise NotImplementedError
 
-    def _compute_optimizer_update(self, worker: int, at: Tensor) -> Tensor:
-        """Return the parameter change that the worker's optimizer step makes from the parameters ``at``; the
-        worker's own parameters stay unchanged.
+    def _compute_optimizer_update(self, worker: int, start_params: Tensor) -> Tensor:
+        """Run the worker's optimizer step from ``start_params``, and return the resulting parameter change
+        without applying it to the worker.
         """
-        kept, at = self._x[worker].clone(), at.clone()
-        self._x[worker] = at
+        kept, start_params = self._x[worker].clone(), start_params.clone()
+        self._x[worker] = start_params
         self._replicas.step(worker)
-        update = self._x[worker] - at
+        update = self._x[worker] - start_params
         self._x[worker] = kept
         return update
 
@@ -123,7 +126,9 @@ class SwarmSGD(AsyncMessagingAlgorithm):
     saved_attributes = ("_start", "_delta")
 
     def init_state(self, *arguments: Any) -> None:
-        """Start with no accumulated local updates."""
+        """Snapshot each worker's initial parameters, and zero the buffer in which it accumulates its
+        optimizer updates between averages.
+        """
         self._start, self._delta = self._x.clone(), torch.zeros_like(self._x)
 
     def _reset_worker(self, worker: int) -> None:
@@ -156,7 +161,9 @@ class MailboxGossip(AsyncMessagingAlgorithm):
     saved_attributes = ("_newest",)
 
     def init_state(self, *arguments: Any) -> None:
-        """Set the weights for averaging with neighbours to the mean of the topology's mixing matrices."""
+        """Compute the mixing weights, as the mean of the topology's mixing matrices, and store the
+        neighbours' initial parameters as the newest models that each worker has received.
+        """
         rounds = self._topology.rounds()
         total = torch.as_tensor(sum(round.matrix(torch.float64) for round in rounds))
         self._weights, start = (total / len(rounds)).tolist(), self._x.clone().unbind()
@@ -185,15 +192,17 @@ class MailboxGossip(AsyncMessagingAlgorithm):
 
 
 class LayerwisePushGossip(AsyncMessagingAlgorithm):
-    """Layer-wise asynchronous gossip (our reading of LayUp): each layer is updated right after its backward
-    pass and sent to a random neighbour.
+    """Layer-wise asynchronous gossip, modelled on the LayUp algorithm: each layer is updated right after its
+    backward pass and sent to a random neighbour.
     """
 
     saved_attributes = ("_weights",)
 
     def init_state(self, *arguments: Any) -> None:
-        """Initialize each worker's push-sum (averaging) weights to 1. Each layer has its own, because
-        messages from several senders interleave.
+        """Set every push-sum weight to 1: the scalar that says how much a worker's parameters count in an
+        average.
+
+        A worker has one per layer, because layers from several senders can arrive interleaved.
         """
         self._weights = [[1.0] * len(self._layers) for _ in self._x]
 
@@ -204,7 +213,7 @@ class LayerwisePushGossip(AsyncMessagingAlgorithm):
         )
         for layer in range(len(self._layers) - 1, 0, -1):  # timers, as messages to itself
             remaining = backward * self._layers[layer].start / self._x.shape[1]
-            self._schedule_delivery(ends - remaining, worker, worker, None, layer, 0.0)
+            self._schedule_message_delivery(ends - remaining, worker, worker, None, layer, 0.0)
         return ends
 
     def _apply_gradient(self, worker: int, replicas: Replicas) -> bool:
@@ -231,15 +240,17 @@ class LayerwisePushGossip(AsyncMessagingAlgorithm):
 
 
 class ParameterServer(AsyncMessagingAlgorithm):
-    """An asynchronous parameter server (our reading of lock-free DPSGD), which applies the workers' updates
-    once ``quorum`` of them have arrived.
+    """An asynchronous parameter server, modelled on lock-free DPSGD. It applies the workers' updates once a
+    set number of them, the quorum, have arrived.
     """
 
     saved_attributes = ("model", "_fetched", "_recent", "_waiting", "_version")
 
     def init_state(self, *arguments: Any) -> None:
-        """Set how many updates the server waits for, its learning rate, and the number of threads per
-        worker.
+        """Create the server's model from the initial parameters.
+
+        ``arguments`` are the number of updates that the server waits for, its learning rate, and the number
+        of simulated training threads per worker.
         """
         self._quorum, self._rate, self._threads = arguments
         self._server = workers = len(self._x)
@@ -283,14 +294,14 @@ class ParameterServer(AsyncMessagingAlgorithm):
         if len(self._waiting) < min(self._quorum, len(self._x) - len(self._absent)):
             return
         total = sum(delta for _, delta, _ in self._waiting)
-        self.model = self.model + self._rate * self._compute_lr_decay() / len(self._x) * total
+        self.model = self.model + self._rate * self._compute_lr_decay_factor() / len(self._x) * total
         self._version += 1
         for worker, _, life in self._waiting:
             if life == self._lives[worker]:
                 self._send(self._server, worker, self.model)
         self._waiting = []
 
-    def _compute_lr_decay(self) -> float:
+    def _compute_lr_decay_factor(self) -> float:
         return 1.0
 
 
@@ -300,13 +311,16 @@ class DecayingLRParameterServer(ParameterServer):
     """
 
     def init_state(self, *arguments: Any) -> None:
-        """Set the learning rate decay: the assumed growth of delays (one of ``DELAYS``), and the number of
-        server updates per unit of decay time.
+        """Create the server's model, and choose its learning rate schedule.
+
+        ``arguments[0]`` says how fast the workers' delays are assumed to grow (one of ``DELAYS``); faster
+        growth selects a faster decay. ``arguments[1]`` is the number of server updates per unit of the
+        schedule's time.
         """
         super().init_state(1, 1.0, 1)
         self._logarithms, self._unit = DELAYS.index(arguments[0]), arguments[1]
 
-    def _compute_lr_decay(self) -> float:
+    def _compute_lr_decay_factor(self) -> float:
         factors = [1 + self._version / self._unit]
         for _ in range(self._logarithms):
             factors.append(1 + math.log(factors[-1]))
@@ -343,12 +357,12 @@ def parse_async_rule(text: str) -> tuple[Row, tuple[Any, ...]]:
         given = [a.name if isinstance(a, ParsedCall) else a for a in parse_call(text).arguments or ()]
     except ValueError:
         raise error from None
-    if len(given) > len(row.defaults) or not all(map(_is_valid_argument, given, row.defaults)):
+    if len(given) > len(row.defaults) or not all(map(_is_valid_algorithm_argument, given, row.defaults)):
         raise error
     return row, (*given, *row.defaults[len(given) :])
 
 
-def _is_valid_argument(value: Any, default: Any) -> bool:
+def _is_valid_algorithm_argument(value: Any, default: Any) -> bool:
     if isinstance(default, str):
         return value in DELAYS
     return type(value) in (int, type(default)) and 0 < value < math.inf

@@ -31,7 +31,7 @@ def check_memory(model: nn.Module, make_optimizer: OptimizerFactory, plan: Plan)
     params = [p for p in model.parameters() if p.requires_grad]
     elements, size = sum(p.numel() for p in params), sum(p.nbytes for p in params)
     per_worker = int(
-        (_BASE_MULTIPLE + _estimate_averaging_memory(plan)) * size
+        (_BASE_MULTIPLE + _estimate_averaging_memory_factor(plan)) * size
     ) + _measure_optimizer_state_bytes(model, make_optimizer)
     whole = sum(t.nbytes for t in (*model.parameters(), *model.buffers()))
     shared = CHUNK_BYTES + _MODEL_COPIES * whole
@@ -46,15 +46,18 @@ def check_parameters_fit_in_memory(workers: int, elements: int) -> None:
     _check_fits_in_memory(workers, elements, _BASE_MULTIPLE * elements * torch.float32.itemsize, 0)
 
 
-def _check_fits_in_memory(workers: int, elements: int, per_worker: int, shared: int) -> None:
-    """Raise SettingsError if ``per_worker`` bytes for each worker plus ``shared`` exceed the free memory."""
-    needed, free = workers * per_worker + shared, psutil.virtual_memory().available
+def _check_fits_in_memory(
+    workers: int, num_parameters: int, bytes_per_worker: int, shared_bytes: int
+) -> None:
+    """Raise SettingsError if ``workers * bytes_per_worker + shared_bytes`` exceeds the free memory."""
+    needed, free = workers * bytes_per_worker + shared_bytes, psutil.virtual_memory().available
     if needed > free:
-        room = max(0, free - shared)
-        fitting, fits = room // per_worker, room * elements // (per_worker * workers)  # workers, parameters
+        room = max(0, free - shared_bytes)
+        fitting = room // bytes_per_worker  # workers
+        fits = room * num_parameters // (bytes_per_worker * workers)  # parameters
         raise SettingsError(
-            f"{workers} workers x {elements:,} parameters take about {needed / 1e9:.3g} GB with gradients, "
-            "optimizer state and buffers",
+            f"{workers} workers x {num_parameters:,} parameters take about {needed / 1e9:.3g} GB with "
+            "gradients, optimizer state and buffers",
             f"expected no more than the {free / 1e9:.3g} GB of memory that are free",
             f"{fitting} workers of that size would fit, or {workers} workers of {fits:,} parameters"
             if fitting
@@ -72,7 +75,7 @@ def _measure_optimizer_state_bytes(model: nn.Module, make_optimizer: OptimizerFa
     return _count_tensor_bytes(list(optimizer.state.values()))
 
 
-def _estimate_averaging_memory(plan: Plan) -> float:
+def _estimate_averaging_memory_factor(plan: Plan) -> float:
     """Return the extra memory that the averaging method needs, as a multiple of the parameters' size."""
     multiple = float(_BACKGROUND_MULTIPLE * plan.method.background)
     if plan.method.prepare is not None:

@@ -21,10 +21,10 @@ class Bilinear(nn.Module):
         self.u, self.v = nn.Parameter(start[0].clone()), nn.Parameter(start[1].clone())
 
     def forward(self, samples: Tensor) -> Tensor:
-        """Return a loss whose value is half the squared distance from the equilibrium, but whose gradient is
-        the game's.
+        """Return a surrogate loss for each sample, whose gradient is that of the game's payoff.
 
-        The payoff itself would not show progress.
+        Its value is half the squared distance of ``(u, v)`` from the equilibrium, because the payoff's own
+        value would not show whether training converges.
         """
         payoff = ((self.u - samples[:, :1]) * (2 * self.v.detach() - self.v - samples[:, 1:])).sum(-1)
         return payoff - payoff.detach() + (self.u.square() + self.v.square()).sum().detach() / 2

@@ -29,8 +29,8 @@ class WorkerGradientComputer:
     time.
 
     Args:
-        params: by name ``[W, *shape]``; the gradients are written to their ``.grad``.
-        chunk: workers per chunk; None: as many as allocate about :data:`CHUNK_BYTES`.
+        params: all workers' parameters by name, ``[workers, *shape]``; their ``.grad`` gets the gradients.
+        chunk: the number of workers per chunk; by default, as many as fit in about :data:`CHUNK_BYTES`.
     """
 
     def __init__(
@@ -59,9 +59,10 @@ class WorkerGradientComputer:
         self.chunk = chunk or max(1, min(shards.workers, CHUNK_BYTES // max(1, self.worker_bytes)))
 
     def __call__(self, step: int, absent: Collection[int] = ()) -> Tensor:
-        """Write the step's gradients to ``.grad``; return the losses ``[W]``, which the next call overwrites.
+        """Write every worker's gradient for ``step`` to ``.grad``, and return the losses ``[workers]`` in a
+        buffer that the next call overwrites.
 
-        WorkerGradientComputer that are not finite are set to zero, and so are those of absent workers.
+        A worker's gradient is set to zero if it is not finite, or if the worker is listed in ``absent``.
         """
         samples = self._shards.draw_batch(step, self._batch)
         self.bad = []
@@ -70,8 +71,8 @@ class WorkerGradientComputer:
                 self._losses[rows] = losses
                 bad = [rows.start + row for row in _find_non_finite_workers(losses, grads)]
                 for name, grad in grads.items():
-                    self._get_grad(name)[rows].copy_(grad)
-                    self._get_grad(name)[[*bad, *absent]] = 0.0
+                    self._get_or_create_grad(name)[rows].copy_(grad)
+                    self._get_or_create_grad(name)[[*bad, *absent]] = 0.0
                 self.bad += [worker for worker in bad if worker not in absent]
         return self._losses
 
@@ -80,10 +81,10 @@ class WorkerGradientComputer:
         return self._shards.draw_batch(step, self._batch)
 
     def recompute_on_partial_batches(self, step: int, counts: Sequence[int], absent: Collection[int]) -> None:
-        """Recompute the gradients of workers that missed the deadline, on only their first ``counts[worker]``
-        samples.
+        """Recompute the gradients of workers that were too slow to finish their batch within the step's time
+        limit, using only their first ``counts[worker]`` samples.
 
-        A worker that finished none gets a zero gradient.
+        A worker that finished no sample gets a zero gradient.
         """
         late = [w for w, count in enumerate(counts) if count < self._batch and w not in (*absent, *self.bad)]
         for count in {counts[w] for w in late}:
@@ -97,7 +98,7 @@ class WorkerGradientComputer:
                 else {}
             )
             for name in params:
-                self._get_grad(name)[rows] = grads.get(name, 0.0)
+                self._get_or_create_grad(name)[rows] = grads.get(name, 0.0)
 
     def compute_gradients_at(
         self, params: dict[str, Tensor], samples: Tensor, seeds: Sequence[int]
@@ -105,12 +106,12 @@ class WorkerGradientComputer:
         """Compute the losses and gradients of ``K`` workers at the given parameters.
 
         Args:
-            params: by name ``[K, *shape]``.
-            samples: ``[K, batch]``.
-            seeds: for layers such as dropout, combined with the run's seed.
+            params: the workers' parameters by name, each ``[K, *shape]``.
+            samples: the indices of each worker's training samples, ``[K, batch]``.
+            seeds: integers that, together with the run's seed, seed random layers such as dropout.
 
         Returns:
-            Losses ``[K]``, gradients ``[K, *shape]``, and the rows that are not finite.
+            Losses ``[K]``, gradients ``[K, *shape]``, and the indices of workers with a NaN or infinity.
         """
         with self._seed_random_layers(*seeds):
             chunks = [(losses, grads) for _, losses, grads in self._iterate_gradient_chunks(params, samples)]
@@ -134,7 +135,7 @@ class WorkerGradientComputer:
             grads, losses = self._vmapped_grad(own, *(part[samples[rows]] for part in self._train))
             yield rows, losses, grads
 
-    def _get_grad(self, name: str) -> Tensor:
+    def _get_or_create_grad(self, name: str) -> Tensor:
         grad = self._params[name].grad
         if grad is None:  # zero_grad() sets it to None
             grad = self._params[name].grad = torch.zeros_like(self._params[name])
@@ -151,7 +152,7 @@ class WorkerGradientComputer:
         samples = self._shards.draw_batch(0, self._batch)[:1]
         own = {name: p.detach()[:1] for name, p in self._params.items()}
         try:
-            with torch.random.fork_rng(devices=[]), _AllocationCounter() as counter:
+            with torch.random.fork_rng(devices=[]), _AllocatedBytesCounter() as counter:
                 self._vmapped_grad(own, *(part[samples] for part in self._train))
         except RuntimeError as error:
             raise ParameterError(
@@ -177,7 +178,7 @@ def _find_non_finite_workers(losses: Tensor, grads: dict[str, Tensor]) -> list[i
     ]
 
 
-class _AllocationCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class _AllocatedBytesCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Counts the bytes of the tensors that operations allocate."""
 
     def __init__(self) -> None:

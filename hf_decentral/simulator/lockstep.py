@@ -36,8 +36,8 @@ _Phase = dict[tuple[int, bool], RoundTraffic]
 class ByteCountingTransport(Memory):
     """An in-memory transport that records the bytes sent in each communication round.
 
-    The latest round is counted separately: if a run is interrupted while that round is in flight, it is sent
-    again on resume and must not count twice.
+    It also keeps the total without the latest round, for checkpoints: a round that is in flight at a
+    checkpoint is sent again on resume, and would otherwise count twice.
     """
 
     def __init__(self, workers: int) -> None:
@@ -49,7 +49,9 @@ class ByteCountingTransport(Memory):
         self._turns: dict[tuple[int, int], int] = {}  # messages so far, by step and bucket
 
     def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
-        """Start the exchange as :meth:`Memory.start` does, and record its bytes."""
+        """Start an in-memory exchange between the simulated workers, record the bytes that it sends, and
+        return a handle to wait on.
+        """
         before, bucket = self.sent_bytes, bucket if lane is None else lane
         if step > self.latest:
             self.closed, self.latest = before, step
@@ -77,8 +79,9 @@ class ByteCountingTransport(Memory):
         return [list(phase.values()) for phase in self._rounds.get(step, ())]
 
     def reset_counters(self, completed_bytes: float) -> None:
-        """Reset the byte counters after loading a checkpoint, to ``completed_bytes``: the count without the
-        interrupted round, which is sent again.
+        """Reset the count of sent bytes to ``completed_bytes``, after loading a checkpoint.
+
+        That value must exclude any round that was in flight at the checkpoint, because it will be sent again.
         """
         self.sent_bytes = self.closed = completed_bytes
         self.latest = -1
@@ -284,8 +287,8 @@ def _build_plan_for_changing_workers(arguments: dict[str, Any], members: Members
 
 
 def build_gossip_plan(arguments: dict[str, Any]) -> Plan:
-    """Build the gossip plan (topology, update order and averaging method) that ``decentralize(**arguments)``
-    would use.
+    """Build the gossip plan that ``decentralize(**arguments)`` would use: the topology, the averaging method,
+    and how averaging is ordered relative to the optimizer step.
     """
     topology, order, averaging, delay = (arguments[k] for k in ("topology", "order", "averaging", "delay"))
     return make_plan(topology, order, averaging, topology.workers, None, BUCKET_MB, delay)

@@ -20,7 +20,7 @@ Neighbours = Sequence[Sequence[int]]
 def find_neighbours(topology: Topology) -> tuple[tuple[int, ...], ...]:
     """Return each worker's neighbours: those it sends to or receives from in any round of the topology.
 
-    If the rounds never repeat, only the first 64 are examined.
+    For a topology that is not periodic, only the first 64 rounds are examined.
     """
     near: list[set[int]] = [set() for _ in range(topology.workers)]
     for round in topology.list_repeating_rounds() or topology.rounds():
@@ -35,7 +35,7 @@ def find_partners(neighbours: Neighbours, split: bool = False) -> list[list[int]
     """Return for each worker the neighbours with which it may start a pairwise average.
 
     Args:
-        split: only odd workers start averages, and only with even ones.
+        split: if true, only odd-numbered workers start an average, and only with even-numbered ones.
     """
     pairs = [
         [j for j in near if j != i and not (split and (i - j) % 2 == 0)] for i, near in enumerate(neighbours)
@@ -53,8 +53,9 @@ def find_partners(neighbours: Neighbours, split: bool = False) -> list[list[int]
 
 @dataclass(frozen=True)
 class Members:
-    """A schedule of when workers leave (``deaths``) and join a run: in steps if it is synchronous, otherwise
-    in seconds.
+    """A schedule of when workers leave (``deaths``) and join (``joins``) a simulated run.
+
+    Times are step numbers in a synchronous run, and simulated seconds in an asynchronous one.
     """
 
     workers: int  # `W`, including those that join later
@@ -138,7 +139,7 @@ class Members:
 def find_donors(worker: int, neighbours: Neighbours, absent: Collection[int]) -> tuple[int, ...]:
     """Return the workers from which a joining worker may copy its parameters.
 
-    These are its present neighbours or, if it has none, all other present workers.
+    These are its live neighbours or, if it has none, all other live workers.
     """
     gone = {*absent, worker}
     near = tuple(j for j in neighbours[worker] if j not in gone)

@@ -70,8 +70,9 @@ def load_mnist(data: str | Path | None = None) -> tuple[Data, Data]:
     """Load the training and test sets: normalized images ``[N, 1, 28, 28]`` and labels ``[N]``.
 
     Args:
-        data: an .npz file with the arrays :data:`MNIST_ARRAYS`, images ``[N, 28, 28]`` of bytes; None:
-            the file that :data:`MNIST_VARIABLE` names, or the one beside the checkout.
+        data: an .npz file with the arrays :data:`MNIST_ARRAYS`, whose images are uint8 ``[N, 28, 28]``. The
+            default is the path in the environment variable :data:`MNIST_VARIABLE`, else the file next to the
+            source checkout.
 
     Raises:
         DataError: no such file, or other arrays in it.
@@ -176,11 +177,11 @@ def build_char_gpt(
     """Build a next-character prediction problem with a small GPT.
 
     Args:
-        dim: width, a multiple of ``heads``.
+        dim: the hidden size, a multiple of ``heads``.
         layers, heads: number of blocks, and of attention heads in each.
-        length: characters of a context.
-        data: a file or folder of text; None: the small text of the package.
-        batch: contexts per worker and step.
+        length: the sequence length, in characters.
+        data: a file or folder of text; by default, the small sample text bundled with the package.
+        batch: the number of sequences per worker and step.
 
     Raises:
         DataError: no text, or too little.

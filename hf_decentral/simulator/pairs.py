@@ -37,11 +37,11 @@ class Replicas:
 
     Args:
         x: the parameters of all workers, ``[W, P]``, changed in place.
-        renew: called with a worker that joins, to reset its optimizer.
+        renew: a callback that resets the optimizer of a worker that joins.
 
     Attributes:
-        copies: ``[W, P]``, the parameters each worker read, later its gradient. A checkpoint needs both
-            tensors and the state of :class:`Pairs`.
+        copies: a buffer ``[W, P]`` with each worker's parameter snapshot, which is overwritten by the
+            gradient computed at it. A checkpoint needs ``x``, ``copies`` and the state of :class:`Pairs`.
     """
 
     def __init__(
@@ -52,8 +52,8 @@ class Replicas:
 
     @torch.no_grad()
     def read(self, worker: int) -> None:
-        """Snapshot a worker's parameters; its next gradient is computed at this snapshot, which may be stale
-        by then.
+        """Take a snapshot of a worker's parameters, at which its next gradient will be computed even if
+        averaging changes the parameters in the meantime.
         """
         self.copies[worker].copy_(self.x[worker])
 
@@ -62,7 +62,7 @@ class Replicas:
         them. Call it once between :meth:`read` and :meth:`step`.
 
         Args:
-            workers: ascending.
+            workers: the workers' indices, in ascending order.
             steps: each worker's own step count, from 0.
         """
         if len(workers) == len(self.copies):
@@ -78,7 +78,7 @@ class Replicas:
         self.x[j].copy_(self.x[i])
 
     def step(self, worker: int) -> None:
-        """Take the worker's local step with its gradient."""
+        """Take one optimizer step for a worker, with the gradient that :meth:`gradients` computed for it."""
         self._step(worker, self.copies[worker])
 
     @torch.no_grad()
@@ -107,10 +107,10 @@ class _EventKind(IntEnum):
 
 
 class _Event(NamedTuple):
-    """An entry of the simulation's event queue.
+    """An entry of the simulation's event queue: a worker leaves, joins, ends a step or receives a message.
 
-    ``life`` is how often the worker had died before, to discard outdated events; for a message arrival it is
-    the message's id.
+    For the end of a step, ``life`` is how often the worker had left the run when the step began; the event is
+    dropped if it has left again since. For a message, ``life`` holds the message's id instead.
     """
 
     time: float
@@ -124,16 +124,16 @@ class Pairs:
     algorithms by overriding ``_schedule_step`` and ``_apply_gradient``.
 
     Args:
-        neighbours: the workers with which each may average; see ``members.find_neighbours``.
+        neighbours: for each worker, the workers it may average with; see ``members.find_neighbours``.
         message_bytes: bytes that each worker of a pair sends to the other.
-        deaths: when a worker leaves, in seconds.
-        joins: when a worker joins, in seconds, with the parameters of a neighbour.
+        deaths: the time in seconds at which a worker leaves, by worker index.
+        joins: the time in seconds at which a worker joins and copies a neighbour's parameters, by index.
 
     Attributes:
-        seconds: virtual time of the latest event.
-        updates: local steps taken by all workers together.
+        seconds: the simulated time of the latest event.
+        updates: the number of optimizer steps taken by all workers together.
         averages: number of pairwise averages so far.
-        steps: local steps of each worker.
+        steps: the number of optimizer steps taken by each worker.
     """
 
     def __init__(
@@ -185,7 +185,7 @@ class Pairs:
         ``updates`` local steps in total.
 
         Args:
-            replicas: of all workers; the same in every call.
+            replicas: the parameters of all workers; pass the same object in every call.
         """
         if seconds == updates == math.inf:
             advice = "give either, such as updates=500 * workers"
@@ -220,7 +220,7 @@ class Pairs:
         """
         state = {name.lstrip("_"): getattr(self, name) for name in _SAVED_ATTRIBUTES}
         queue = [(time, int(kind), worker, life) for time, kind, worker, life in self._queue]
-        return {name: _copy_if_collection(value) for name, value in {**state, "queue": queue}.items()}
+        return {name: _copy_collection_to_list(value) for name, value in {**state, "queue": queue}.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the state returned by :meth:`state_dict`."""
@@ -271,8 +271,9 @@ class Pairs:
         """Reset the algorithm's state for a worker that joins; a hook for subclasses."""
 
     def _compute_gradient(self, worker: int, replicas: Replicas) -> None:
-        """Compute a worker's gradient unless it is known, batched with all other workers' outstanding
-        gradients.
+        """Compute the gradient of a worker's current step, unless that was done already.
+
+        For speed, the pending gradients of all other workers are computed in the same batch.
         """
         if worker in self._unknown:
             workers = sorted(self._unknown)
@@ -319,7 +320,7 @@ class Pairs:
         self._start_step(worker, replicas)
 
 
-def _copy_if_collection(value: Any) -> Any:
+def _copy_collection_to_list(value: Any) -> Any:
     """Return a set or list as a new list, and any other value unchanged."""
     return sorted(value) if isinstance(value, set) else [*value] if isinstance(value, list) else value
 

@@ -34,7 +34,7 @@ class StackedOptimizer(Optimizer):
     """The local optimizers of all workers, behind the interface of a single optimizer.
 
     Attributes:
-        idle: the workers that skip the next steps; their parameters and optimizer state stay.
+        idle: the workers that ``step()`` skips, leaving their parameters and optimizer state unchanged.
     """
 
     idle: frozenset[int] = frozenset()
@@ -51,8 +51,8 @@ def build_stacked_optimizer(
     own ``make(model)``.
 
     Args:
-        params: by name ``[W, *shape]``.
-        model: has trainable parameters of those names; some optimizers look at its layers.
+        params: all workers' parameters by name, each ``[workers, *shape]``.
+        model: one worker's model, with the same parameter names; some optimizers inspect its layers.
     """
     single = make(model)
     if type(single) not in ELEMENTWISE:
@@ -70,7 +70,8 @@ class SingleWorkerOptimizer:
 
     Attributes:
         optimizer: the worker's optimizer.
-        rows: its parameters, each paired with the stacked parameter of which it is a row.
+        rows: the worker's parameters, each paired with the ``[workers, *shape]`` tensor that it is a slice
+            of.
     """
 
     def __init__(
@@ -116,7 +117,7 @@ class PerWorkerOptimizer(StackedOptimizer):
         self._own[worker].optimizer.state.clear()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state, including that of each worker's optimizer."""
+        """Return the optimizer state of all workers, for a checkpoint."""
         return {**super().state_dict(), "inner": [own.optimizer.state_dict() for own in self._own]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -127,10 +128,10 @@ class PerWorkerOptimizer(StackedOptimizer):
 
 
 class BatchedOptimizer(StackedOptimizer):
-    """An elementwise optimizer that steps all workers in one call.
+    """An elementwise optimizer that steps all simulated workers in one call, on their stacked parameters.
 
-    All workers share one step count. A worker that skips a step or joins has a different count from then on,
-    so it gets a separate optimizer; the others are still stepped together.
+    This requires all workers to have the same step count. A worker that skips a step or joins late is
+    therefore moved to a separate optimizer, while the others are still stepped together.
     """
 
     _make: Callable[[int], SingleWorkerOptimizer]
@@ -176,7 +177,7 @@ class BatchedOptimizer(StackedOptimizer):
         return own
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state, including that of the workers with a separate optimizer."""
+        """Return the shared optimizer state, and that of each worker that has its own optimizer."""
         separate = {worker: own.optimizer.state_dict() for worker, own in self._own.items()}
         return {**super().state_dict(), "apart": separate}
 

@@ -43,7 +43,7 @@ Y_AXES = (
 )
 _LINE_STYLES: tuple[Any, ...] = ("-", "--", ":", "-.", (0, (6, 1, 1, 1, 1, 1)), (0, (8, 3)))
 _MAX_LABELS, _LABELS_IF_CROWDED = 10, 6  # with more than 10 curves, only 6 get a colour and a label
-_MAX_DIVERGENCE_NOTES = 3  # curves with diverged seeds that a panel's title lists
+_MAX_SEED_COUNT_NOTES = 3  # curves with diverged seeds that a panel's title lists
 _LOG_Y_RATIO = 8  # the y axis is logarithmic if largest / smallest value exceeds this
 _LOG_X_RATIO = 5  # the same for the total bytes of the curves, on the x axis
 _NEGATIVE_TOLERANCE = 1e-5  # rounding may take a loss this far below its optimum, relative to the top
@@ -66,7 +66,9 @@ class PlotCurve(NamedTuple):
 
 
 def plot_runs(runs: Runs, folder: Path, title: str, seeds: int) -> list[Path]:
-    """Write a plot for each pair of measured quantities, with a panel per skew and number of workers.
+    """Plot a sweep's metrics against steps, bytes and time, and return the paths of the PNG files.
+
+    Each file has a subplot for every combination of data skew and number of workers.
 
     Args:
         folder: where to write ``loss_bytes.png`` and so on.
@@ -85,13 +87,15 @@ def plot_runs(runs: Runs, folder: Path, title: str, seeds: int) -> list[Path]:
             curves = [curve for curve in drawn if curve is not None]
             if curves:
                 path = folder / f"{y_axis.name}_{x_axis.name}.png"
-                pictures.save(_build_figure(curves, styles, x_axis, y_axis, title), path, "png")
+                pictures.save(_build_subplot_grid(curves, styles, x_axis, y_axis, title), path, "png")
                 written.append(path)
     return written
 
 
 def _subtract_optimum_from_losses(run: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a copy of the run with the optimum subtracted from each loss."""
+    """Return a copy of the run with the problem's lowest possible loss subtracted from each validation
+    loss.
+    """
     return {
         **run,
         "points": [{**point, "loss": subtract_optimum(run, point["loss"])} for point in run["points"]],
@@ -99,10 +103,10 @@ def _subtract_optimum_from_losses(run: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _compute_median_curve(group: RunGroup, x_key: str, y_key: str, seeds: int) -> PlotCurve | None:
-    """Return the curve of ``y_key`` over ``x_key`` for runs that differ only in seed; None without finite
-    values.
+    """Return the median curve of the metric ``y_key`` against ``x_key``, over runs that differ only in seed.
 
-    Diverged seeds are left out, unless all diverged.
+    Runs whose final loss is not finite are left out, provided that another run remains. Return None if there
+    is no finite value to plot.
     """
     runs = select_runs_with_finite_loss(group.runs) or group.runs
     count = min(len(run["points"]) for run in runs)
@@ -116,9 +120,10 @@ def _compute_median_curve(group: RunGroup, x_key: str, y_key: str, seeds: int) -
 
 
 def find_common_topology(groups: Sequence[RunGroup]) -> str | None:
-    """Return the topology that the plotted runs share, so that labels can omit it; None if there are several.
+    """Return the topology that the plotted runs share, so that legend labels can omit it; None if there is no
+    such topology.
 
-    Algorithms with a fixed topology of their own do not count.
+    Some algorithms always use a topology of their own; these are ignored.
     """
     ran = {(group.algorithm, group.topology) for group in groups}
     times = Counter(topology for _, topology in ran).most_common(2)
@@ -132,10 +137,10 @@ def _make_curve_label(group: RunGroup, common_topology: str | None) -> str:
 
 
 def _assign_line_styles(groups: Sequence[RunGroup]) -> dict[str, dict[str, Any]]:
-    """Return each label's line style: colour by algorithm, dashes by topology.
+    """Return the matplotlib line style for each curve's legend label.
 
-    With a single algorithm, the colour shows the topology. If there are many curves, all but the best-known
-    methods are grey.
+    Colour shows the algorithm and dashes show the topology; with a single algorithm, colour shows the
+    topology. In a crowded plot, only the best-known methods get a colour and the rest are grey.
     """
     common = find_common_topology(groups)
     topologies = list(dict.fromkeys(group.topology for group in groups))
@@ -157,7 +162,7 @@ def _assign_line_styles(groups: Sequence[RunGroup]) -> dict[str, dict[str, Any]]
     return styles
 
 
-def _build_figure(
+def _build_subplot_grid(
     curves: Sequence[PlotCurve],
     styles: Mapping[str, dict[str, Any]],
     x_axis: PlotAxis,
@@ -178,7 +183,7 @@ def _build_figure(
         for column, skew in enumerate(skews):
             own = [c for c in curves if (c.group.workers, c.group.skew) == (workers, skew)]
             shards = "random shards" if skew is None else f"skewed shards (Dirichlet {skew:g})"
-            heading = f"{workers} workers, {shards}{_describe_divergence(own, common)}"
+            heading = f"{workers} workers, {shards}{_format_finite_loss_seed_counts(own, common)}"
             panels[row][column].set_title(heading, fontsize=10)
         panels[row][0].set_ylabel(y_axis.label)
     for axes in panels[-1]:
@@ -195,8 +200,10 @@ def _build_figure(
     return figure
 
 
-def _describe_divergence(curves: Sequence[PlotCurve], common_topology: str | None) -> str:
-    """Return subplot title lines that say, for each curve with diverged seeds, how many seeds are left."""
+def _format_finite_loss_seed_counts(curves: Sequence[PlotCurve], common_topology: str | None) -> str:
+    """Return subplot title lines such as ``dadam: 2 of 3 seeds``, one for each curve on which only some seeds
+    ended with a finite loss.
+    """
     left = [
         (
             _make_curve_label(curve.group, common_topology),
@@ -207,11 +214,11 @@ def _describe_divergence(curves: Sequence[PlotCurve], common_topology: str | Non
     ]
     lines = [f"\n{label}: {count} of {seeds} seeds" for label, count, seeds in left if count < seeds]
     more = (
-        f"\n{len(lines) - _MAX_DIVERGENCE_NOTES} more with fewer seeds"
-        if len(lines) > _MAX_DIVERGENCE_NOTES
+        f"\n{len(lines) - _MAX_SEED_COUNT_NOTES} more with fewer seeds"
+        if len(lines) > _MAX_SEED_COUNT_NOTES
         else ""
     )
-    return "".join(lines[:_MAX_DIVERGENCE_NOTES]) + more
+    return "".join(lines[:_MAX_SEED_COUNT_NOTES]) + more
 
 
 def _draw_curve(axes: Any, curve: PlotCurve, style: Mapping[str, Any]) -> None:

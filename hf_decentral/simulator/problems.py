@@ -30,9 +30,9 @@ def build(name: str, dim: int | None = None, seed: int = 0, **settings: Any) -> 
 
     Args:
         name: one of :func:`names`.
-        dim: its size: the width of a network, the features or parameters of a convex problem; None: a small
-            one.
-        seed: of the starting weights and, if they are synthetic, of the data.
+        dim: the width of a network, or the number of features or parameters of a convex problem; the default
+            is small.
+        seed: seeds the initial parameters and any synthetic data.
         settings: further arguments of the function that builds it.
 
     Raises:

@@ -81,17 +81,18 @@ def evaluate(problem: Problem, params: dict[str, Tensor]) -> tuple[float, float 
 
 @dataclass(frozen=True)
 class Point:
-    """One measurement during a run.
+    """The metrics of a simulated run, measured at one step.
 
     Attributes:
-        step: steps taken before it.
-        train_loss: mean over the workers of the loss of each on its own next batch.
-        loss: validation loss of the mean of the workers.
-        accuracy: validation accuracy of the mean of the workers; None unless targets are classes.
-        consensus_distance: root mean square over the workers of ``||x_i - mean||``.
-        sent_bytes: sent so far by a worker, mean over the workers.
-        seconds: virtual time so far; None without a clock.
-        sharpness, sam_error, effective_lr, gossip_noise: with ``diagnostics``; see docs/algorithms/spread.md.
+        step: the number of steps taken so far.
+        train_loss: the workers' mean training loss, each on its own next batch.
+        loss: the validation loss of the workers' mean model.
+        accuracy: the validation accuracy of that model; None unless the problem is a classification.
+        consensus_distance: the RMS distance of the workers' parameters from their mean.
+        sent_bytes: the mean number of bytes that a worker has sent so far.
+        seconds: the simulated time so far; None if the run does not simulate time.
+        sharpness, sam_error, effective_lr, gossip_noise: measures of how the workers' disagreement affects
+            training, recorded only with ``diagnostics=True``; see docs/algorithms/spread.md.
     """
 
     step: int
@@ -112,16 +113,16 @@ class Run:
     """The result of a simulated run: its settings and measurements.
 
     Attributes:
-        problem, algorithm, topology: names.
+        problem, algorithm, topology: the names of the run's problem, algorithm and topology.
         workers: number of workers.
-        seed: of shards and batches.
-        steps: steps taken.
-        skew: alpha of the shards; None: an IID split.
-        skipped: non-finite gradients that were skipped, summed over the workers.
+        seed: the seed of the data split and the batches.
+        steps: the number of steps taken.
+        skew: the Dirichlet alpha of a non-IID data split; None for an IID split.
+        skipped: the number of non-finite gradients that were skipped, summed over the workers.
         lr: learning rate.
         averaging: the averaging method.
         step_seconds: median seconds that the simulator took for one step of all workers.
-        points: measurements, the last one after the last step.
+        points: the metrics recorded during the run; the last entry follows the final step.
     """
 
     problem: str

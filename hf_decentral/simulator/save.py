@@ -25,7 +25,10 @@ _UNREADABLE = (OSError, RuntimeError, ValueError, KeyError, TypeError, EOFError,
 
 
 class SimulationCheckpoint:
-    """The checkpoint file of a simulated run; ``about`` holds the settings that it must match."""
+    """The checkpoint file of a simulated run.
+
+    ``about`` holds the run's settings. They are saved with the state, and loading fails if they differ.
+    """
 
     def __init__(self, path: Path, about: dict[str, Any]) -> None:
         self._path = Path(path)
@@ -92,7 +95,11 @@ class SimulationCheckpoint:
 
 @contextmanager
 def defer_interrupt() -> Iterator[Callable[[], None]]:
-    """Defer the first Ctrl-C until the yielded function is called; a second one raises immediately."""
+    """Return a context that postpones Ctrl-C, so that a step can finish first.
+
+    The context yields a function that raises KeyboardInterrupt if Ctrl-C was pressed. A second Ctrl-C raises
+    immediately.
+    """
     is_main_thread = threading.current_thread() is threading.main_thread()
     if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
         yield lambda: None  # another handler is in charge

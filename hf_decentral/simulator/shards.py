@@ -39,8 +39,8 @@ class DataShards:
         return self.order[self.starts[worker] : self.starts[worker + 1]]
 
     def draw_batch(self, step: int, size: int) -> Tensor:
-        """Return each worker's sample indices for a step, ``[workers, size]``, drawn from its shard with
-        replacement.
+        """Return each worker's sample indices for a step, ``[workers, size]``, drawn with replacement from
+        that worker's part of the training data.
         """
         drawn = np.random.default_rng((_BATCH_STREAM, self.seed, step)).random((self.workers, size))
         sizes = np.diff(self.starts)[:, None]
@@ -50,13 +50,14 @@ class DataShards:
 
 
 def split_samples(problem: Problem, workers: int, skew: float | None = None, seed: int = 0) -> DataShards:
-    """Split the training samples into shards whose sizes differ by at most one.
+    """Split the training samples among the workers, in parts whose sizes differ by at most one.
 
     Args:
-        skew: None: every worker gets a random part. Otherwise each worker's shares of the groups are drawn
-            from ``Dir(skew * sizes of the groups)`` (Hsu et al. 2019, arXiv 1909.06335): 0.1 is one or two
-            groups for each worker, 100 hardly differs from random parts. The last workers take what is left.
-        seed: of the split and of the batches.
+        skew: the Dirichlet alpha of a non-IID split, or None for an IID split. Each worker's proportions of
+            the sample groups (such as classes) are drawn from ``Dir(skew * relative group sizes)`` (Hsu et
+            al. 2019, arXiv 1909.06335). 0.1 gives a worker one or two groups; 100 is nearly IID. The workers
+            that are served last get the remaining samples.
+        seed: seeds the split and the batches.
     """
     samples = problem.samples
     if samples < workers:
@@ -78,8 +79,8 @@ def split_samples(problem: Problem, workers: int, skew: float | None = None, see
 
 
 def get_sample_group_labels(problem: Problem) -> Tensor:
-    """Return a group label (such as the class) for each training sample; non-IID shards are skewed by these
-    labels.
+    """Return a group id (such as the class) for each training sample. A non-IID split gives each worker
+    samples mostly from a few of these groups.
     """
     targets = problem.train[1]
     if problem.groups is not None:
@@ -100,10 +101,10 @@ def _reorder_for_non_iid_split(
 
     Args:
         groups: ``[N]``, the group of each sample.
-        samples: ``[N]``, in a random order.
-        sizes: ``[W]``, samples of each worker.
-        skew: see :func:`split_samples`.
-        rng: draws the shares.
+        samples: ``[N]``, the sample indices in a random order.
+        sizes: ``[W]``, the number of samples for each worker.
+        skew: the Dirichlet alpha; a smaller one gives each worker fewer groups.
+        rng: the generator that draws each worker's group proportions.
     """
     kinds, groups = np.unique(groups, return_inverse=True)
     piles = [samples[groups == kind] for kind in range(len(kinds))]
@@ -112,23 +113,23 @@ def _reorder_for_non_iid_split(
     taken: list[Indices] = [np.empty(0, np.int64)] * len(sizes)
     for worker in rng.permutation(len(sizes)):
         shares = rng.dirichlet(np.maximum(skew * whole * len(kinds), 1e-3))
-        counts = _draw_samples_per_group(int(sizes[worker]), shares, left, rng)
+        counts = _draw_sample_counts_per_group(int(sizes[worker]), shares, left, rng)
         ends = left.copy()
         left = left - counts
         taken[worker] = np.concatenate([pile[a:b] for pile, a, b in zip(piles, left, ends, strict=True)])
     return np.concatenate(taken)
 
 
-def _draw_samples_per_group(
-    size: int, shares: NDArray[np.float64], left: Indices, rng: np.random.Generator
+def _draw_sample_counts_per_group(
+    size: int, probabilities: NDArray[np.float64], available_counts: Indices, rng: np.random.Generator
 ) -> Indices:
-    """Draw how many of a worker's ``size`` samples come from each group (such as a class), with probabilities
-    ``shares`` and at most ``left`` per group.
+    """Draw how many of a worker's ``size`` samples come from each group (such as a class), with the given
+    ``probabilities`` and at most ``available_counts`` per group.
     """
-    counts = np.zeros_like(left)
+    counts = np.zeros_like(available_counts)
     while missing := size - int(counts.sum()):
-        room = left - counts
-        open_ = np.where(room > 0, shares, 0.0)
+        room = available_counts - counts
+        open_ = np.where(room > 0, probabilities, 0.0)
         if not open_.sum() > 0:
             open_ = room.astype(np.float64)
         counts += np.minimum(rng.multinomial(missing, open_ / open_.sum()), room)

@@ -54,9 +54,10 @@ class SweepCombination:
 
 
 def list_combinations(settings: SweepSettings) -> list[SweepCombination]:
-    """Return the runs in execution order: all runs of one seed come before the next seed's.
+    """Return the settings of every run of a sweep, in execution order: all runs of one seed come before the
+    next seed's.
 
-    An algorithm with its own topology runs once per number of workers, not once per topology.
+    Some algorithms always use a topology of their own; these are not repeated for each topology of the sweep.
     """
     planned: dict[SweepCombination, None] = {}
     for seed, skew, workers, topology, name in product(
@@ -107,7 +108,7 @@ class RunStore:
     def read(self, description: dict[str, Any]) -> dict[str, Any] | None:
         """Return the stored run with this description; None if its file is missing or damaged."""
         try:
-            content = json.loads(self._get_path(description).read_text(encoding="utf-8"))
+            content = json.loads(self._get_result_path(description).read_text(encoding="utf-8"))
             run = content["run"] if content["about"] == files.to_jsonable(description) else None
         except (OSError, ValueError, KeyError, TypeError):
             return None
@@ -119,7 +120,7 @@ class RunStore:
         Return the run as it would be read back from JSON.
         """
         content: dict[str, Any] = files.to_jsonable({"about": description, "run": run})
-        files.write_json(self._get_path(description), content)
+        files.write_json(self._get_result_path(description), content)
         self.delete_checkpoint(description)
         return dict(content["run"])
 
@@ -135,7 +136,7 @@ class RunStore:
         except OSError as error:
             raise not_writable_error(path, str(error)) from error
 
-    def _get_path(self, description: dict[str, Any]) -> Path:
+    def _get_result_path(self, description: dict[str, Any]) -> Path:
         return self._folder / f"{make_file_name(description)}.json"
 
 
@@ -147,7 +148,7 @@ class SweepResult(NamedTuple):
 
 
 class SweepRunner:
-    """Runs the combinations of a sweep one after the other."""
+    """Simulates each combination of a sweep's settings (algorithm, topology, seed and so on) in turn."""
 
     def __init__(self, settings: SweepSettings, store: RunStore) -> None:
         self._settings = settings
@@ -155,7 +156,9 @@ class SweepRunner:
         self._problem: tuple[int, Problem] | None = None  # only the current seed's: data may be large
 
     def run(self) -> SweepResult:
-        """Run all combinations; one that fails is listed in ``refused`` and does not stop the others."""
+        """Simulate every run of the sweep and return the results. A run that fails is listed in the result's
+        ``refused`` and does not stop the others.
+        """
         outcome = SweepResult([], [])
         invalid: set[SweepCombination] = set()  # failed for every seed; stored with seed 0
         planned = list_combinations(self._settings)

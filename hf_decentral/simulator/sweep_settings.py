@@ -187,7 +187,9 @@ class SweepSettings:
         return warnings
 
     def _topology_ignores_hosts(self, name: str) -> bool:
-        """Return whether ``--hosts`` leaves a topology unchanged for all valid numbers of workers."""
+        """Return whether the named topology is the same with and without ``--hosts``, for every worker count
+        of the sweep that it supports.
+        """
         for workers in self.worker_counts:
             try:
                 if not ignores_hosts(name, workers, resolve_hosts(self.hosts, workers)):
@@ -246,7 +248,9 @@ class SweepSettings:
         return parse_worker_values(f"--{name}", getattr(self, name), "3=100")
 
     def build_cluster(self, workers: int) -> Cluster | None:
-        """Return the compute times, links and hosts for ``workers``; None if no flag sets any of them."""
+        """Build the timing model (compute times, network links and hosts) of a cluster of ``workers`` from
+        the flags; return None if no such flag is set.
+        """
         given = {"compute": self.compute, "link": self.link, "latency": self.latency}
         given = {name: value for name, value in given.items() if value is not None}
         if not given and self.slow_worker is None and self.hosts is None:
@@ -257,12 +261,16 @@ class SweepSettings:
         return Cluster(slow=slow, hosts=resolve_hosts(self.hosts, workers), **given)  # type: ignore[arg-type]
 
     def get_lr(self, algorithm: str) -> float:
-        """Return an algorithm's learning rate: its entry in ``--lr``, the common one, or its default."""
+        """Return an algorithm's learning rate: the value that ``--lr`` gives for it by name, else the value
+        that ``--lr`` gives for all algorithms, else its default.
+        """
         return self.get_flag_value_for_algorithm("lr", algorithm) or algorithms.build(algorithm).lr
 
     def get_flag_value_for_algorithm(self, flag: str, algorithm: str) -> float | None:
-        """Return the value that a flag such as ``--lr 0.1,dadam=0.003`` gives an algorithm: its own entry,
-        else the common one, else None.
+        """Return one algorithm's value of a flag that can differ by algorithm; None if the flag gives it
+        none.
+
+        For example, ``--lr 0.1,dadam=0.003`` gives 0.003 to ``dadam`` and 0.1 to all others.
         """
         text = getattr(self, flag)
         numbers: dict[str, float] = {}

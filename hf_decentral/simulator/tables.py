@@ -35,14 +35,14 @@ def select_runs_with_finite_loss(runs: Runs) -> Runs:
     return [run for run in runs if run["loss"] is not None]
 
 
-def get_final_value(run: Mapping[str, Any], key: str) -> float | None:
+def get_final_metric(run: Mapping[str, Any], key: str) -> float | None:
     """Return the value of ``key`` in a run's last measurement, or None."""
     value: float | None = run["points"][-1].get(key) if run["points"] else None
     return value
 
 
 def subtract_optimum(run: Mapping[str, Any], loss: float | None) -> float | None:
-    """Return ``loss`` minus the optimum of the run's problem; None if either is unknown."""
+    """Return ``loss`` minus the lowest possible loss of the run's problem; None if either is unknown."""
     optimum = run.get("optimum")
     return None if loss is None or optimum is None else loss - float(optimum)
 
@@ -61,12 +61,13 @@ def format_mean_std(values: Sequence[float | None]) -> str:
 
 
 def _make_median_formatter(key: str, spec: str, scale: float = 1) -> Callable[[Runs], str]:
-    """Return a function that formats the median over runs of the metric ``key``, taken from each run's
-    summary or else its last measurement.
+    """Return a function that formats one table cell: the median of the metric ``key`` over a list of runs.
+
+    The metric is read from a run's top-level fields, or else from its last measurement.
     """
 
     def format_median(runs: Runs) -> str:
-        known = [run.get(key, get_final_value(run, key)) for run in runs]
+        known = [run.get(key, get_final_metric(run, key)) for run in runs]
         known = [value for value in known if value is not None]
         return f"{median(known) * scale:{spec}}" if known else ""
 
@@ -77,7 +78,7 @@ def _make_median_formatter(key: str, spec: str, scale: float = 1) -> Callable[[R
 _COLUMNS: Mapping[str, Callable[[Runs], str]] = {
     "loss": lambda runs: format_mean_std([run["loss"] for run in runs]),
     "above optimum": lambda runs: format_mean_std([subtract_optimum(run, run["loss"]) for run in runs]),
-    "accuracy": lambda runs: format_mean_std([get_final_value(run, "accuracy") for run in runs]),
+    "accuracy": lambda runs: format_mean_std([get_final_metric(run, "accuracy") for run in runs]),
     "consensus": _make_median_formatter("consensus_distance", ".3g"),
     "sent, MB": _make_median_formatter("sent_bytes", ",.4g", 1e-6),
     "virtual s": _make_median_formatter("seconds", ".4g"),
@@ -101,10 +102,10 @@ def build_results_table(runs: Runs, title: str, seeds: int) -> Table:
     skewed = len({group.skew for group in groups}) > 1
     empty = {
         "above optimum": any(run.get("optimum") is None for run in runs),
-        "accuracy": all(get_final_value(run, "accuracy") is None for run in runs),
-        "virtual s": all(get_final_value(run, "seconds") is None for run in runs),
-        "sharpness": all(get_final_value(run, "sharpness") is None for run in runs),
-        "effective lr": all(get_final_value(run, "effective_lr") is None for run in runs),
+        "accuracy": all(get_final_metric(run, "accuracy") is None for run in runs),
+        "virtual s": all(get_final_metric(run, "seconds") is None for run in runs),
+        "sharpness": all(get_final_metric(run, "sharpness") is None for run in runs),
+        "effective lr": all(get_final_metric(run, "effective_lr") is None for run in runs),
         "skipped": not any(run["skipped"] for run in runs),
     }
     columns = {heading: text for heading, text in _COLUMNS.items() if not empty.get(heading)}
