@@ -20,11 +20,13 @@ Flags = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class TrainingVariant:
-    """One training method of a comparison. By default All-Reduce uses Adam, and gossip AccumAdam.
+    """One training method to compare in an experiment, such as All-Reduce or gossip.
+
+    The default optimizer is Adam for All-Reduce and AccumAdam for gossip.
 
     Attributes:
         label: the name in tables; ``{optim}`` is replaced by the optimizer that the run used.
-        flags: further flags of the script.
+        flags: the training script's flags that select this method.
     """
 
     label: str
@@ -59,13 +61,13 @@ def get_variant(name: str) -> TrainingVariant:
 
 @dataclass(frozen=True)
 class ModelSizePreset:
-    """The default recipe, variants and workers of a task at one model size.
+    """An experiment's defaults for one model size: its recipe, the methods to compare and the worker count.
 
     Attributes:
-        recipe: a file in scripts/recipes.
-        flags: for all variants, on top of that recipe.
-        gossip_flags: the same, for variants that gossip with AccumAdam.
-        needs_data: whether the bundled sample is too small for it.
+        recipe: the name of a hyperparameter file in scripts/recipes.
+        flags: the training script's flags that override the recipe for all methods.
+        gossip_flags: further overrides for the methods that gossip with the AccumAdam optimizer.
+        needs_data: whether the user must give a dataset, because the bundled sample is too small.
     """
 
     recipe: str
@@ -79,7 +81,9 @@ class ModelSizePreset:
 
 @dataclass(frozen=True)
 class TaskDefinition:
-    """A training script, with its flag for the validation interval, checkpoint prefix and sizes."""
+    """A task that experiments can run: its training script, the name of that script's validation-interval
+    flag, the prefix of its checkpoint folders, and its model size presets.
+    """
 
     script: str
     eval_flag: str

@@ -72,8 +72,8 @@ def compute_loss_gap(method: MethodRuns, baseline: MethodRuns) -> float | None:
 
 
 def ties_with_baseline(method: MethodRuns, baseline: MethodRuns) -> bool:
-    """Return whether a method's final loss matches the baseline's: the relative gap is at most `LEVEL`, or
-    its sign differs between seeds.
+    """Return whether a method's final loss matches the baseline's: the two differ by at most 0.5 % (`LEVEL`),
+    or the method wins with some seeds and loses with others.
     """
     gap, gaps = compute_loss_gap(method, baseline), _compute_loss_gaps_by_seed(method, baseline)
     return gap is not None and (abs(gap) <= LEVEL or min(gaps) < 0 < max(gaps))
@@ -87,8 +87,8 @@ def _compute_loss_gaps_by_seed(method: MethodRuns, baseline: MethodRuns) -> list
 def describe_outcomes(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
     """Return one sentence per method that compares its loss and time with the baseline's, best first.
 
-    Only final losses are compared: a long schedule passes a short one's final loss early, which would flatter
-    it.
+    Only final losses are compared. Comparing losses in mid-run would favour runs with a longer learning rate
+    schedule, which reach a shorter run's final loss early.
     """
     baseline, *others = wrap_as_method_runs(runs)
 
@@ -98,7 +98,8 @@ def describe_outcomes(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
 
     trained = [method for method in others if method.runs[0].trained]
     return [
-        f"{method.label} {_describe_outcome(method, baseline)}" for method in sorted(trained, key=sort_key)
+        f"{method.label} {_describe_result_vs_baseline(method, baseline)}"
+        for method in sorted(trained, key=sort_key)
     ]
 
 
@@ -107,7 +108,7 @@ def format_duration(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:,.0f} s"
 
 
-def _describe_outcome(method: MethodRuns, baseline: MethodRuns) -> str:
+def _describe_result_vs_baseline(method: MethodRuns, baseline: MethodRuns) -> str:
     """Describe a method's final loss and time relative to the baseline's."""
     name, gap = baseline.label, compute_loss_gap(method, baseline)
     if gap is None:
@@ -147,7 +148,8 @@ def describe_similar_cluster(baseline: MethodRuns, bits_per_second: float) -> st
     spend the same share of a step communicating as this baseline does.
 
     Returns:
-        None unless the baseline is plain All-Reduce, and both the link and computing matter in its step.
+        The sentence, if the baseline is plain All-Reduce and spends 5 to 95 % of its time communicating;
+        otherwise None.
     """
     sent, seconds = baseline.mean("sent_bytes"), baseline.mean("seconds")
     workers = baseline.runs[0].get("workers")

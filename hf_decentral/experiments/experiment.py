@@ -33,7 +33,10 @@ _RESERVED = {
 
 @dataclass(frozen=True)
 class TrainingJob:
-    """One run: a variant with one seed. ``flags`` override the recipe; a tuple holds several values."""
+    """One training run of an experiment: a training method (variant) with one seed.
+
+    ``flags`` are the script's flags, which override the recipe file. A flag with several values is a tuple.
+    """
 
     variant: str
     folder: Path
@@ -45,9 +48,10 @@ class Experiment:
     """A comparison of training methods (variants) on one task with the same seeds; the first is the baseline.
 
     Attributes:
-        workers: the total over all hosts. On a single host each worker is treated as a host of its own.
+        workers: the number of workers over all hosts. On a single host each worker is treated as a host of
+            its own.
         link: the rate of each worker's emulated link, or ``"none"``.
-        recipe: a file that replaces the size's recipe.
+        recipe: a hyperparameter file to use instead of the model size's default one.
         flags: script flags for all runs.
         variant_flags: script flags for the runs of one variant, by its name.
         seconds: the training time of every run; None gives all the same steps instead.
@@ -119,7 +123,7 @@ class Experiment:
 
     @property
     def defaults(self) -> catalog.ModelSizePreset:
-        """The catalog's defaults for this task and size."""
+        """The default recipe, training methods and worker count for this task and model size."""
         return catalog.TASKS[self.task].sizes[self.size]
 
     @property
@@ -135,10 +139,12 @@ class Experiment:
         return read_launch_file(self.recipe_file, "--recipe")
 
     def jobs(self, computed: bool = False) -> list[TrainingJob]:
-        """Return the runs in order: all variants with one seed, then with the next.
+        """Return the experiment's training runs in order: all methods with the first seed, then with the
+        next.
 
         Args:
-            computed: the link is not emulated, so a time limit must count the bytes at its rate.
+            computed: whether the slow link is estimated rather than emulated. If so, a run's time limit also
+                counts the time that its sent bytes would take on that link.
         """
         jobs = []
         limit: Flags = {}

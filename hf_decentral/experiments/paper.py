@@ -33,10 +33,10 @@ class PublishedExperiment:
     """The setup and results of one experiment in the paper.
 
     Attributes:
-        dataset: a part of the dataset's name.
-        settings: the paper's values, by our setting names.
+        dataset: a substring that identifies the paper's dataset in a run's dataset name.
+        settings: the paper's hyperparameters, keyed by this package's setting names.
         step_tokens: tokens per step over all workers.
-        caveat: differences that no setting shows.
+        caveat: a note on the differences from the paper that the settings do not capture.
     """
 
     dataset: str
@@ -88,7 +88,7 @@ PUBLISHED = {
 def match_published_results(methods: Sequence[MethodRuns]) -> list[tuple[MethodRuns, PublishedResult]]:
     """Pair each result published in the paper with our method of the same topology and optimizer, if any.
 
-    Training times are paired only with a run of the paper's size and length.
+    A published training time is included only if our run has the paper's model size and number of steps.
     """
     return [
         (method, figure)

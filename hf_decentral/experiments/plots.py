@@ -25,7 +25,7 @@ def plot_comparison(
         runs: runs that were passed through :func:`hf_decentral.experiments.compare.compare`.
         path: the image file to write.
         about: the shared setup, shown as a caption.
-        computed: whether to mark the times as not measured.
+        computed: whether to label the times as estimated from the bytes sent, rather than measured.
 
     Raises:
         SettingsError: matplotlib is not installed, or the file cannot be written.

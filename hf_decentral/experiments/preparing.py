@@ -67,7 +67,7 @@ def preparing(timeout: float) -> Iterator[None]:
 def _create_status_store() -> Store:
     """Return a ``PrefixStore`` in which ranks report their data preparation status.
 
-    Its prefix is new for each call and restart, so it has no stale keys.
+    Each call, also after a restart of the workers, uses a new key prefix, so earlier statuses are never read.
     """
     prefix = f"hf_decentral/preparing/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
     store = dist.distributed_c10d._get_default_store()

@@ -35,11 +35,11 @@ class Comparison:
     """The results of several methods on one task, with the baseline first.
 
     Attributes:
-        mismatches: differences in model, tokenizer or data.
-        notes: the reasons why a metric or test is missing.
-        computed_link: the link for which times were computed from bytes; None if they are measured.
-        about: the setup that all runs share.
-        with_paper: whether the published figures are shown.
+        mismatches: warnings about runs whose model, tokenizer or data differ from the baseline's.
+        notes: the reasons why a metric or significance test is missing.
+        computed_link: the bandwidth used to estimate times from the bytes sent; None if times were measured.
+        about: a description of the setup that all runs share.
+        with_paper: whether the paper's published results are shown too.
         link: the emulated or assumed rate of each worker's link.
     """
 
@@ -82,7 +82,7 @@ class Comparison:
             console.out(f"* {paper.SOURCE}. What differs here:", *differences, sep="\n  ", highlight=False)
 
     def plot(self, path: Path) -> None:
-        """Draw the comparison into a file."""
+        """Plot the methods' validation loss curves into an image file."""
         parameters = self.methods[0].runs[0].get("parameters")
         setup = f"{self.about}; {parameters:,} parameters" if self.about and parameters else self.about
         about = "\n".join(filter(None, (setup, self.similar_cluster_note)))

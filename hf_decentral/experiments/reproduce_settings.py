@@ -62,7 +62,7 @@ class ReproduceSettings:
         workers = self.workers or hosts * size.workers // size.hosts
         variants = parse_names("--variants", self.variants or "all", size.variants)
         for name in variants:
-            _check_variant(name, workers)
+            _check_variant_name(name, workers)
         return Experiment(
             self.task,
             self.size,
@@ -97,7 +97,7 @@ class ReproduceSettings:
         return flags
 
 
-def _check_variant(name: str, workers: int) -> None:
+def _check_variant_name(name: str, workers: int) -> None:
     """Check that a variant's name gives a valid topology and averaging method, so that a typo fails before
     any run trains.
     """

@@ -30,7 +30,8 @@ class RunFolderState:
     """The state of one run's output folder: whether the run is finished, can resume, or had other settings.
 
     Args:
-        platform: the devices and the network, on which the run's times depend.
+        platform: a description of the devices and network. It is recorded as a setting, since it affects
+            timing.
     """
 
     def __init__(self, experiment: Experiment, job: TrainingJob, platform: str) -> None:
@@ -91,7 +92,7 @@ class RunFolderState:
         return [f"--resume_from_checkpoint={latest}"]
 
     def prepare_folder(self, overwrite: bool) -> None:
-        """Remove results that the run will replace, and record its settings."""
+        """Prepare the output folder for training: delete outdated results, and record the run's settings."""
         folder = self.job.folder
         try:
             if overwrite and self.list_changed_settings():

@@ -36,7 +36,7 @@ def get_hyperparameters(optimizer: Optimizer) -> dict[str, Any]:
 class RunFolder:
     """A run's output folder, with ``settings.json``, ``metrics.jsonl`` and ``checkpoints/step_00000100``.
 
-    Hosts may share it; otherwise each holds the checkpoints of its own workers.
+    The folder may be on a shared file system. If it is not, each host keeps its own workers' checkpoints.
 
     Args:
         resume: whether the run resumes from a checkpoint in this folder.
@@ -107,7 +107,9 @@ class RunFolder:
             self.write("settings.json", settings)
 
     def _check_same_settings(self, settings: Mapping[str, Any], fixed: Iterable[str]) -> None:
-        """Raise if a ``fixed`` setting differs from the saved one, and warn of other changes."""
+        """Compare a resumed run's settings with the saved ones. Raise if one named in ``fixed`` has changed,
+        and warn about other changes.
+        """
         path = self.output / "settings.json"
         try:
             before = json.loads(path.read_text(encoding="utf-8"))
@@ -138,7 +140,7 @@ class RunFolder:
         return list(self._directory.list_complete().values())
 
     def save(self, step: int) -> Path:
-        """Save every worker's replica and registered objects, keeping two checkpoints. Collective.
+        """Save a checkpoint of every worker's model and registered state, keeping the latest two. Collective.
 
         Raises:
             CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
@@ -152,7 +154,8 @@ class RunFolder:
     def load(self, optimizer: Optimizer) -> None:
         """Load the latest checkpoint that all workers have. Collective.
 
-        The optimizer keeps its saved hyperparameters; worker 0 warns of each that differs from the script's.
+        The optimizer's hyperparameters come from the checkpoint. Worker 0 warns if the script set other
+        values.
 
         Raises:
             CheckpointError: on every worker, if one cannot read its part; nothing is changed.
@@ -198,8 +201,9 @@ def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:
 
 
 def get_slot_folder(output: str, slot: int | None) -> str:
-    """Return the subfolder of ``output`` for one host (numbered ``slot``) of a fault-tolerant run; raise if
-    ``output`` holds an ordinary run's checkpoints.
+    """Return the subfolder of ``output`` for the host with index ``slot`` in a fault-tolerant run.
+
+    Raise if ``output`` already holds checkpoints of a run without fault tolerance.
     """
     directory = CheckpointDir(output, RUN_FOLDER_PREFIX)
     if directory.find_latest():
@@ -212,7 +216,7 @@ def get_slot_folder(output: str, slot: int | None) -> str:
 
 
 def mark_unfinished(folder: Path) -> None:
-    """Delete an earlier run's summary, which would make this run look finished if it is stopped."""
+    """Delete the summary.json left by an earlier run, because that file marks a run's folder as finished."""
     (folder / "summary.json").unlink(missing_ok=True)
 
 

@@ -19,16 +19,18 @@ if TYPE_CHECKING:
 class RunLength:
     """Decides at which steps a run validates, and when it ends: after a number of steps or a time limit.
 
-    With ``seconds``, the run of ``steps`` is a template that is stretched or shrunk: the learning rate
-    completes its decay when the time is up, and there are as many validations as in the template. The workers
-    agree on a new estimate of the total after steps 1, 2, 4, ..., and whenever half of the remaining steps
-    are done. Only then do they wait for each other.
+    With a time limit (``seconds``), the total number of steps is estimated from the measured speed. The
+    learning rate schedule and validation interval, given for ``steps`` steps, are rescaled to that total.
+
+    The workers synchronize only to update the estimate: after steps 1, 2, 4, ..., and whenever half of the
+    remaining steps are done.
 
     Args:
-        steps: the length of the run, or of the template.
-        eval_every: steps between validations in that run; 0 validates only at the end.
+        steps: the number of steps; with ``seconds``, the nominal number before rescaling.
+        eval_every: steps between validations, before rescaling; 0 validates only at the end.
         seconds: the training time, without validations and checkpoints; None takes exactly ``steps``.
-        link: a rate such as ``50mbit``. The time that the sent bytes would take on it counts as spent too.
+        link: a bandwidth such as ``50mbit``. The time to send the run's bytes at this rate counts towards
+            ``seconds``.
 
     Attributes:
         total: the number of steps; with ``seconds``, the current estimate.

@@ -36,7 +36,7 @@ class ExperimentRunner:
     Attributes:
         reuse: keep finished runs that have the same settings. If False, every run is trained again.
         overwrite: replace runs that have other settings, instead of refusing them.
-        with_paper: show the published figures too.
+        with_paper: show the paper's published results too.
     """
 
     experiment: Experiment
@@ -155,7 +155,7 @@ class ExperimentRunner:
                 pending.append(state)
         return pending
 
-    def _prepare_folder(self, state: RunFolderState) -> None:
+    def _prepare_run_folder(self, state: RunFolderState) -> None:
         # The index must never describe a mix of old and new runs.
         (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
         state.prepare_folder(self.overwrite)
@@ -174,7 +174,7 @@ class ExperimentRunner:
                 launchers.run_data_preparation(self.experiment.script_command(state.job), log)
 
     def _launch_training_run(self, state: RunFolderState, launcher: LocalLauncher) -> None:
-        self._prepare_folder(state)
+        self._prepare_run_folder(state)
         launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
         with _show_progress(self.console, state):
             launcher.run(self._build_script_command(state), state.job.folder / LOG)
@@ -190,7 +190,7 @@ class ExperimentRunner:
     def _run_on_cluster(self) -> None:
         pending = self._list_pending_runs(self._cluster_description)
         for state in pending:
-            self._prepare_folder(state)
+            self._prepare_run_folder(state)
         script, path = self._build_cluster_script(pending), self.experiment.output_dir / COMMANDS
         files.write_text(path, script)
         if pending:

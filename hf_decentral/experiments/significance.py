@@ -45,7 +45,9 @@ def compute_mean_score_p_value(baseline: Sequence[float], system: Sequence[float
 
 
 def add_p_values(run: FinishedRun, folder: Path, baseline_folder: Path) -> list[str]:
-    """Add ``bleu_p_value`` and ``meteor_p_value`` to a run's summary; return notes on skipped tests."""
+    """Test whether a run's BLEU and METEOR differ significantly from the baseline's, and add the p-values to
+    its summary. Return a note for each test that was skipped.
+    """
     try:
         references = _read_sentences(folder / "references.txt")
         if references != _read_sentences(baseline_folder / "references.txt"):

@@ -52,7 +52,7 @@ _TIMES = ("seconds", "step_seconds")
 
 
 def format_cell(method: MethodRuns, key: str) -> str:
-    """Format one value of a method, as mean ± standard deviation where seeds differ."""
+    """Format a method's result ``key`` as a table cell, as mean ± standard deviation if its seeds differ."""
     row, values, first = ROWS[key], method.values(key), method.runs[0]
     if not values or (not first.trained and key not in _WITHOUT_TRAINING):
         return _MISSING
@@ -65,8 +65,10 @@ def format_cell(method: MethodRuns, key: str) -> str:
     return text if len(values) == len(method.runs) else f"{text} ({len(values)} of {len(method.runs)} seeds)"
 
 
-def _format_mean_and_sd(row: RowFormat, mean: float, sd: float | None) -> str:
-    return " ± ".join(format(value * row.scale, row.format) for value in ((mean, sd) if sd else (mean,)))
+def _format_mean_and_sd(row_format: RowFormat, mean: float, sd: float | None) -> str:
+    return " ± ".join(
+        format(value * row_format.scale, row_format.format) for value in ((mean, sd) if sd else (mean,))
+    )
 
 
 def _format_heading(key: str, estimated_times: bool) -> str:
@@ -83,7 +85,10 @@ def _build_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Tabl
 
 
 def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], computed: bool = False) -> Table:
-    """Return a table with one column per method; ``computed`` marks its times as not measured."""
+    """Return a table of results with one column per training method.
+
+    ``computed`` labels the times as estimated from the bytes sent, rather than measured.
+    """
     methods = wrap_as_method_runs(runs)
     rows = []
     for key in ROWS:

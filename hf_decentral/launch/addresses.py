@@ -78,10 +78,10 @@ def get_configured_address() -> str | None:
 
 
 def choose_training_address(routed: str) -> str:
-    """Return the address at which gloo will listen, given ``routed``, the local address that routes to the
-    other machines.
+    """Return the local IP address at which gloo will listen during training.
 
-    It differs if the user has set an interface, or if the interface has several addresses.
+    This is the first address of the network interface that the user configured. Without one, it is the first
+    address of the interface that has ``routed``, the local address used to reach the other machines.
     """
     return get_configured_address() or next(
         iter(_list_interface_addresses(find_interface(routed) or "")), routed

@@ -21,7 +21,7 @@ _REMIND_SECONDS = 60.0
 
 
 class MachineAdmitter:
-    """The first machine's callback that admits joining machines and drops silent ones after each poll."""
+    """Admits machines to the run, and removes those whose heartbeats stop. Runs on the first machine."""
 
     def __init__(self, session: Session, offer: Offer, first: Machine, port: int) -> None:
         self._session, self._offer, self._first, self._port = session, offer, first, port
@@ -33,14 +33,14 @@ class MachineAdmitter:
         self._remind_at = time.monotonic() + _REMIND_SECONDS
 
     def __call__(self) -> None:
-        """Drop the silent machines, and answer the pending join requests."""
+        """Remove the machines whose heartbeats have stopped, and answer the pending join requests."""
         state = self._session.state
         others = [machine.id for machine in state.list_present_machines() if machine.id != self._first.id]
         self._session.log.watched = (*state.joins, *others)
         for machine in state.joins:
-            self._drop_if_silent(machine, SILENT_BEFORE_TRAINING)
+            self._drop_if_heartbeat_expired(machine, SILENT_BEFORE_TRAINING)
         for machine in others:
-            self._drop_if_silent(machine, self._get_heartbeat_timeout(machine))
+            self._drop_if_heartbeat_expired(machine, self._get_heartbeat_timeout(machine))
             self._drop_if_launcher_died(state.machines[machine])
         if len(state.checks) < self._checks:
             return
@@ -58,17 +58,17 @@ class MachineAdmitter:
             return _SUSPECT_SECONDS  # a silent machine probably caused these failures
         return self._offer.silence_seconds
 
-    def _post_decision(self, message: Message, *decided: str) -> None:
-        self._decided.update(decided)
+    def _post_membership_decision(self, message: Message, *machine_ids: str) -> None:
+        self._decided.update(machine_ids)
         self._session.log.post(message)
 
-    def _drop_if_silent(self, machine: str, limit: float) -> None:
-        if self._session.log.seconds_since_heartbeat(machine) > limit:
-            self._drop_machine(machine, f"it has not answered for {limit:g} s")
+    def _drop_if_heartbeat_expired(self, machine: str, timeout: float) -> None:
+        if self._session.log.seconds_since_heartbeat(machine) > timeout:
+            self._drop_machine(machine, f"it has not answered for {timeout:g} s")
 
     def _drop_if_launcher_died(self, machine: Machine) -> None:
-        """Drop a silent machine at once if its port refuses connections, which means that its launcher was
-        killed.
+        """Remove an unresponsive machine before its heartbeat timeout if its port refuses connections, which
+        means that its launcher was killed.
         """
 
         def probe() -> None:
@@ -77,51 +77,56 @@ class MachineAdmitter:
 
         if self._session.log.seconds_since_heartbeat(machine.id) <= 1:
             self._probed.discard(machine.id)
-        elif machine.id not in self._probed and self._has_passed_link_probe(machine):
+        elif machine.id not in self._probed and self._has_passed_connection_test(machine):
             self._probed.add(machine.id)
             threading.Thread(target=probe, daemon=True).start()
 
-    def _has_passed_link_probe(self, machine: Machine) -> bool:
+    def _has_passed_connection_test(self, machine: Machine) -> bool:
         own = (links.get(self._first.id, {}) for links in self._session.state.links.values())
         return any(machine.id in links and not links[machine.id].problem for links in own)
 
     def _drop_machine(self, machine: str, reason: str) -> None:
         if machine not in self._lost:
             self._lost.add(machine)
-            self._post_decision(Lost(self._first.id, machine, reason), machine)
+            self._post_membership_decision(Lost(self._first.id, machine, reason), machine)
 
-    def _start_link_check(self, machines: list[Machine], new: list[str]) -> None:
+    def _start_connection_tests(self, machines: list[Machine], new_ids: list[str]) -> None:
         self._checks += 1
         by_rank = sorted(machines, key=lambda machine: machine.rank)
-        self._post_decision(Check(self._first.id, secrets.token_hex(4), by_rank, new), *new)
+        self._post_membership_decision(
+            Check(self._first.id, secrets.token_hex(4), by_rank, new_ids), *new_ids
+        )
 
     def _admit_initial_machines(self, joins: list[Join]) -> None:
-        """Assign the ranks and start the link check, once all machines have asked to join."""
+        """Assign node ranks and start the connection tests, once all machines have asked to join."""
         missing = self._offer.machines - 1 - len(joins)
-        self._report_joins(joins, f" Waiting for {format_count(missing, 'more machine')}." if missing else "")
+        self._print_join_progress(
+            joins, f" Waiting for {format_count(missing, 'more machine')}." if missing else ""
+        )
         if missing:
             return
         first = replace(self._first, address=_choose_own_address(joins))
         # Not by arrival: a machine that resumes from its own disk needs the rank that it had.
         others = sorted((join.machine for join in joins), key=lambda m: (m.host, m.address, m.folder))
         machines = [replace(machine, rank=rank) for rank, machine in enumerate([first, *others])]
-        self._start_link_check(machines, [machine.id for machine in machines])
+        self._start_connection_tests(machines, [machine.id for machine in machines])
 
-    def _report_joins(self, joins: list[Join], waiting: str) -> None:
+    def _print_join_progress(self, joins: list[Join], waiting_note: str) -> None:
         for sender in self._waiting.keys() - {join.sender for join in joins}:
-            print_message(f"Machine {self._waiting.pop(sender)[0]} has left.{waiting}")
+            print_message(f"Machine {self._waiting.pop(sender)[0]} has left.{waiting_note}")
         for join in joins:
             if join.sender not in self._waiting:
                 self._waiting[join.sender] = join.machine, time.monotonic()
-                print_message(f"Machine {join.machine} has joined.{waiting}")
-        if waiting and time.monotonic() > self._remind_at:
+                print_message(f"Machine {join.machine} has joined.{waiting_note}")
+        if waiting_note and time.monotonic() > self._remind_at:
             self._remind_at += 5 * _REMIND_SECONDS
             print_message(
-                f"{waiting.strip()} If one was started, allow TCP port {self._port} in this one's firewall."
+                f"{waiting_note.strip()} If one was started, allow TCP port {self._port} "
+                "in this one's firewall."
             )
 
     def _admit_during_training(self, join: Join) -> None:
-        """Give a machine that joins during training a free slot, preferably its former one."""
+        """Give a machine that joins during training a free node rank, preferably the one it had before."""
         state, machine = self._session.state, join.machine
         asked_at = self._waiting.setdefault(join.sender, (machine, time.monotonic()))[1]
         waited = time.monotonic() - asked_at
@@ -134,14 +139,14 @@ class MachineAdmitter:
         ]
         if is_open and (waited < 2 or (silent and waited < 2 * _REPLACE_SECONDS)):
             for other in silent:
-                self._drop_if_silent(other, _REPLACE_SECONDS)
+                self._drop_if_heartbeat_expired(other, _REPLACE_SECONDS)
         elif is_open and free:
             former = [
                 m.rank for m in state.machines.values() if m.rank in free and _is_same_machine(machine, m)
             ]
-            self._start_link_check([*present, replace(machine, rank=(former or free)[0])], [machine.id])
+            self._start_connection_tests([*present, replace(machine, rank=(former or free)[0])], [machine.id])
         else:
-            self._post_decision(Full(self._first.id, machine.id), machine.id)
+            self._post_membership_decision(Full(self._first.id, machine.id), machine.id)
 
 
 def _is_same_machine(one: Machine, other: Machine) -> bool:
@@ -149,7 +154,7 @@ def _is_same_machine(one: Machine, other: Machine) -> bool:
 
 
 def _choose_own_address(joins: list[Join]) -> str:
-    """Return this machine's address in the run: the one that most others have reached it at."""
+    """Return the address to advertise for this machine: the one that most joining machines connected to."""
     addresses = []
     for join in joins:
         with suppress(OSError, ValueError):  # through a forwarded port, they have dialed another machine's

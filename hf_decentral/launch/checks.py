@@ -22,8 +22,8 @@ _LOOPBACK = ("127.", "::1")
 
 
 def format_machine_table(check: Check, links: AllLinks) -> str:
-    """Return a text table of the machines, with their devices and the rate and round trip from the first
-    machine.
+    """Return a text table of the machines, with each one's devices, and its bandwidth and round-trip time to
+    the first machine.
     """
     rows = [("machine", "host", "address", "devices", "workers", "rate", "round trip")]
     from_first = links.get(check.machines[0].id, {})
@@ -49,16 +49,16 @@ def find_launch_errors(offer: Offer, check: Check, links: AllLinks) -> list[Dece
     problems: list[DecentralizedError] = []
     for machine in others:
         if machine.id in check.new:
-            problems += _compare_devices(offer, first, machine)
-            problems += _compare_programs(offer, first, machine)
-            problems += _compare_settings(offer, first, machine)
+            problems += _find_device_mismatches(offer, first, machine)
+            problems += _find_script_and_version_mismatches(offer, first, machine)
+            problems += _find_setting_mismatches(offer, first, machine)
     for source, target in permutations(check.machines, 2):
         if links.get(source.id, {}).get(target.id, Link()).problem:
             return [*problems, _make_connection_error(source, target, links)]
     return problems
 
 
-def _compare_devices(offer: Offer, first: Machine, other: Machine) -> Iterator[LaunchError]:
+def _find_device_mismatches(offer: Offer, first: Machine, other: Machine) -> Iterator[LaunchError]:
     if bool(first.gpus) != bool(other.gpus):
         has, lacks = (first, other) if first.gpus else (other, first)
         yield LaunchError(
@@ -76,7 +76,9 @@ def _compare_devices(offer: Offer, first: Machine, other: Machine) -> Iterator[L
         )
 
 
-def _compare_programs(offer: Offer, first: Machine, other: Machine) -> Iterator[MismatchError]:
+def _find_script_and_version_mismatches(
+    offer: Offer, first: Machine, other: Machine
+) -> Iterator[MismatchError]:
     ours, theirs = first.program, other.program
     differences = []
     if names := [name for name, version in ours.versions.items() if theirs.versions.get(name) != version]:
@@ -102,20 +104,18 @@ def _compare_programs(offer: Offer, first: Machine, other: Machine) -> Iterator[
             )
 
 
-def _format_first_difference(ours: list[str], theirs: list[str]) -> tuple[str, str]:
-    """Format two machines' script arguments for an error message, each from the flag at which they first
-    differ.
-    """
-    index = next(k for k, (our, their) in enumerate(zip_longest(ours, theirs)) if our != their)
-    start = index - (index > 0 and ours[index - 1].startswith("-"))
+def _format_first_difference(our_args: list[str], their_args: list[str]) -> tuple[str, str]:
+    """Return an excerpt of each of two machines' script arguments at their first difference, for an error."""
+    index = next(k for k, (our, their) in enumerate(zip_longest(our_args, their_args)) if our != their)
+    start = index - (index > 0 and our_args[index - 1].startswith("-"))
     here, there = (
         f"the arguments `{shlex.join(words[start : index + 2])}`" if words[start:] else "no further argument"
-        for words in (ours, theirs)
+        for words in (our_args, their_args)
     )
     return here, there
 
 
-def _compare_settings(offer: Offer, first: Machine, other: Machine) -> Iterator[MismatchError]:
+def _find_setting_mismatches(offer: Offer, first: Machine, other: Machine) -> Iterator[MismatchError]:
     named = other.program.settings
     for name in sorted({*named, *(offer.settings.keys() & FILES)}):
         if named.get(name) != offer.settings.get(name):

@@ -35,7 +35,8 @@ def make_worker_args(options: Options, settings: Mapping[str, str]) -> list[str]
 def escape_for_torchrun(words: Sequence[str]) -> list[str]:
     """Escape a command so that torchrun passes it on unchanged.
 
-    Without ``--`` it takes ``--log`` for an abbreviation of its own flags, and it expands ``$`` in arguments.
+    Otherwise torchrun would read a script flag such as ``--log`` as an abbreviation of one of its own, and
+    would expand ``$`` in arguments.
     """
     return ["--", *(word.replace("$", "$$") for word in words)]
 

@@ -19,7 +19,10 @@ from hf_decentral.network import LIGHTHOUSE_PORT as LIGHTHOUSE_PORT
 
 
 def format_torchrun_commands(options: Options, settings: Mapping[str, str]) -> str:
-    """Return the torchrun command of each machine, assuming that all have GPUs if this one has."""
+    """Return the torchrun command that each machine would run, for ``--dry-run``.
+
+    If this machine has GPUs, the other machines are assumed to have GPUs too.
+    """
     address = options.address or list_reachable_addresses()[0]
     gpus = len(find_gpus())
     processes = "gpu" if gpus and not options.processes else choose_num_processes(options.processes, gpus)

@@ -30,7 +30,9 @@ _PERMANENT = re.compile(r"^(Settings|Topology|Data|Parameter)Error \(worker", re
 
 
 class FirstMachineLost(Exception):
-    """Raised once the workers have saved after losing the first machine. The launcher then rejoins."""
+    """Raised when the connection to the first (coordinating) machine is lost, after the local workers have
+    saved. The launcher catches it and joins the run again.
+    """
 
 
 class ElasticSupervisor:
@@ -138,20 +140,21 @@ class ElasticSupervisor:
                 "The other machines have finished. If the workers here still wait for them, press Ctrl-C."
             )
 
-    def _stop_workers(self, workers: Workers, number: int) -> int:
+    def _stop_workers(self, workers: Workers, signum: int) -> int:
         if self._is_first and self._signals.received:
-            self._session.log.post(Stop(self._session.me, number, False))
-        workers.send_signal(number)
+            self._session.log.post(Stop(self._session.me, signum, False))
+        workers.send_signal(signum)
         if not self._options.attached:
             print_message("\nWaiting for this machine's workers to save. A second Ctrl-C kills them.")
         seconds = self._options.save_timeout
         poll_until(self._session, lambda: workers.have_ended() or self._should_kill_now(), seconds)
         if not workers.have_ended():
             print_message("The workers were killed before they had saved; see --save-timeout.")
-        return 128 + number
+        return 128 + signum
 
     def _serve_lighthouse_until_others_leave(self, status: int) -> int:
-        """Keep the first machine's lighthouse server running until the other machines have left; return
+        """Keep the first machine's torchft lighthouse (coordination server) running until the other machines
+        have left; return
         ``status``.
         """
         session, stopping = self._session, bool(self._signals.received)

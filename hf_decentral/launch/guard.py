@@ -64,7 +64,7 @@ class _OutputRelay:
                         data = data[os.write(self._stream, data) :]
 
 
-def _exit_with_launcher(folder: str) -> None:
+def _kill_group_when_launcher_exits(folder: str) -> None:
     """Wait until the launcher has exited, which releases its lock on ``folder``; then kill this process
     group.
     """
@@ -90,7 +90,10 @@ def write_atomically(path: str, text: str) -> None:
 
 
 def main(folder: str, *command: str) -> None:
-    """Run the worker, report its exit status, and wait to be killed."""
+    """Run ``command`` as a worker, and write its exit status and last output to a JSON file in ``folder``.
+
+    This wrapper process then stays alive until the launcher kills it or exits.
+    """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: None)  # unlike SIG_IGN, the worker does not inherit this
     errors = _OutputRelay(2)
@@ -98,7 +101,7 @@ def main(folder: str, *command: str) -> None:
         errors if os.path.sameopenfile(1, 2) else _OutputRelay(1)
     )  # one relay keeps the order of the lines
     worker = subprocess.Popen(command, stdout=output.writer, stderr=errors.writer)
-    threading.Thread(target=_exit_with_launcher, args=(folder,)).start()
+    threading.Thread(target=_kill_group_when_launcher_exits, args=(folder,)).start()
     threading.Thread(target=_forward_signal, args=(folder,), daemon=True).start()
     status = worker.wait()
     errors.drain()

@@ -36,7 +36,8 @@ _HEARTBEAT_SECONDS = 1.0
 
 
 def launch(options: Options) -> int:
-    """Run this machine's part of a launch, and return the exit status.
+    """Run ``hf-decentral launch`` on this machine: connect to the other machines, run the local workers, and
+    return the exit status.
 
     Raises:
         DecentralizedError: training cannot start.
@@ -151,8 +152,9 @@ class _Launcher:
 
     @contextmanager
     def _open_session(self, address: str, port: int) -> Iterator[Session]:
-        """Yield a session with the first machine's store while serving link probes; on exit, tell the others
-        why this machine leaves.
+        """Connect to the first machine's TCPStore and yield the session.
+
+        While it is open, answer other machines' connection tests. On exit, tell them why this machine leaves.
         """
         with closing(ProbeServer(self._me.id)) as server:
             self._me = replace(self._me, probe_port=server.port)

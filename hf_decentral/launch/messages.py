@@ -34,11 +34,11 @@ class Machine:
     """A machine of the run, as its launcher describes it to the others.
 
     Attributes:
-        id: random; a machine that returns has a new one.
+        id: a random identifier; a machine that rejoins gets a new one.
         address: the address at which gloo and NCCL will listen.
-        probe_port: an arbitrary port, at which it answers the others' probes.
+        probe_port: the port at which it answers other machines' connection tests.
         gpus: the names of its GPUs; empty on a machine that trains on CPUs.
-        rank: torchrun's node rank, or the slot with ``--elastic``; -1 until the first machine gives one.
+        rank: its node rank (its host index with ``--elastic``); -1 until the first machine assigns one.
     """
 
     id: str
@@ -61,8 +61,8 @@ class Link:
     """The result of testing the network connection from one machine to another.
 
     Attributes:
-        problem: why it failed; empty if it did not.
-        seen_as: the prober's address, as the target saw it.
+        problem: the reason why the connection failed; empty on success.
+        seen_as: the testing machine's address, as the tested machine saw it.
         bits_per_second: the rate of the slower direction; 0 if it was not measured.
     """
 
@@ -78,8 +78,9 @@ class Offer:
 
     Attributes:
         settings: the settings that the user gave on the first machine; they apply to all workers.
-        allowed: what may differ between machines.
-        training_port: the port of torchrun's store, or of the lighthouse.
+        allowed: the ``--allow-different`` values, which name what may differ between machines, such as
+            versions.
+        training_port: the port of torchrun's store, or with ``--elastic`` of the torchft lighthouse server.
         silence_seconds: the time without heartbeats after which a machine counts as lost.
     """
 
@@ -94,7 +95,7 @@ class Offer:
 
 @dataclass(frozen=True)
 class Join:
-    """A machine's request to join the run. It has reached the first machine at the address ``dialed``."""
+    """A machine's request to join the run. ``dialed`` is the first machine's address that it connected to."""
 
     sender: str
     machine: Machine
@@ -103,7 +104,7 @@ class Join:
 
 @dataclass(frozen=True)
 class Full:
-    """The reply to a join request when the run has no free slot for ``machine``."""
+    """The message that rejects ``machine``'s join request because the run already has all its machines."""
 
     sender: str
     machine: str
@@ -111,8 +112,9 @@ class Full:
 
 @dataclass(frozen=True)
 class Check:
-    """The first machine's message that lists the run's machines by rank and starts connection tests with
-    those in ``new``.
+    """The first machine's request to test the connections to newly admitted machines.
+
+    ``machines`` lists all machines of the run by rank, and ``new`` holds the ids of the new ones.
     """
 
     sender: str
@@ -132,8 +134,9 @@ class Links:
 
 @dataclass(frozen=True)
 class Stop:
-    """The message that a launcher has received a stop signal; ``at_once`` (a second Ctrl-C) kills without
-    saving.
+    """The message that a launcher has received a stop signal.
+
+    ``at_once`` is set after a second Ctrl-C: the workers are then killed without saving a checkpoint.
     """
 
     sender: str
@@ -152,7 +155,7 @@ class Failure:
 
 @dataclass(frozen=True)
 class Success:
-    """The message that one worker has exited with status 0. Others may still be waiting for it."""
+    """The message that one worker has exited with status 0, even if other workers are still running."""
 
     sender: str
     ending: str
@@ -201,17 +204,20 @@ def decode(line: bytes) -> Message | None:
     return message
 
 
-def _convert_json_value(value: Any, kind: Any) -> Any:
+def _convert_json_value(value: Any, expected_type: Any) -> Any:
     """Return a JSON value as the declared type, or raise TypeError or KeyError."""
-    container = get_origin(kind)
-    if type(value) is not (dict if is_dataclass(kind) else container or kind):
-        raise TypeError(f"expected {kind}")
+    container = get_origin(expected_type)
+    if type(value) is not (dict if is_dataclass(expected_type) else container or expected_type):
+        raise TypeError(f"expected {expected_type}")
     if container is list:
-        return [_convert_json_value(item, get_args(kind)[0]) for item in value]
+        return [_convert_json_value(item, get_args(expected_type)[0]) for item in value]
     if container is dict:
-        return {key: _convert_json_value(item, get_args(kind)[1]) for key, item in value.items()}
+        return {key: _convert_json_value(item, get_args(expected_type)[1]) for key, item in value.items()}
     if isinstance(value, dict):
-        return kind(
-            **{name: _convert_json_value(value[name], inner) for name, inner in get_type_hints(kind).items()}
+        return expected_type(
+            **{
+                name: _convert_json_value(value[name], inner)
+                for name, inner in get_type_hints(expected_type).items()
+            }
         )
     return value

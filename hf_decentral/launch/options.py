@@ -43,7 +43,7 @@ class Options:
     attached: bool = False
 
     def __post_init__(self) -> None:
-        self._check_first_or_joining_flags()
+        self._check_flags_match_machine_role()
         if self.address and not _is_ip_address(self.address):
             raise out_of_range(
                 "--address", self.address, "an IP address of this machine", "`ip addr` lists them"
@@ -80,7 +80,7 @@ class Options:
         given = {word.partition("=")[0] for word in self.command[1:]}
         return [flag for flag in map(_format_flag, _LAUNCHER_ONLY_FLAGS) if flag in given]
 
-    def _check_first_or_joining_flags(self) -> None:
+    def _check_flags_match_machine_role(self) -> None:
         if not self.join and self.machines is None and not self.ssh:
             raise SettingsError(
                 "neither --machines nor --join was given before the script's name",

@@ -57,7 +57,7 @@ class ProbeServer:
                 return
             _send_padded_text(connection, peer[0].removeprefix("::ffff:"))
             if request.endswith(_SEND):
-                _send_zeros(connection)
+                _send_bandwidth_test_data(connection)
             elif request.endswith(_RECEIVE):
                 seconds = min(float(_receive_padded_text(connection)), _RATE_SECONDS)
                 _send_padded_text(connection, str(_measure_receive_rate(connection, seconds)))
@@ -102,14 +102,14 @@ def _probe_link(target: Machine) -> Link:
         return Link(describe_socket_error(error))
     with connection:
         try:
-            round_trip = min(_time_echo(connection, 1) for _ in range(3))
-            _time_echo(connection, _LARGE)
+            round_trip = min(_measure_round_trip_seconds(connection, 1) for _ in range(3))
+            _measure_round_trip_seconds(connection, _LARGE)
         except OSError as error:
             return Link(STALLS if isinstance(error, TimeoutError) else describe_socket_error(error), seen_as)
     return Link("", seen_as, round_trip)
 
 
-def _time_echo(connection: socket.socket, size: int) -> float:
+def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
     began = time.perf_counter()
     connection.sendall(bytes(size))
     _receive_exactly(connection, size)
@@ -122,12 +122,12 @@ def _probe_bandwidth(target: Machine, seconds: float) -> float:
         down = _measure_receive_rate(connection, seconds)
     with _connect_to_probe_server(target, _RECEIVE)[0] as connection:
         _send_padded_text(connection, str(seconds))
-        _send_zeros(connection)
+        _send_bandwidth_test_data(connection)
         up = float(_receive_padded_text(connection))
     return min(down, up)
 
 
-def _send_zeros(connection: socket.socket) -> None:
+def _send_bandwidth_test_data(connection: socket.socket) -> None:
     """Send zeros for a bandwidth test until the receiver answers or closes the connection."""
     deadline = time.monotonic() + CONNECT_SECONDS
     while time.monotonic() < deadline:

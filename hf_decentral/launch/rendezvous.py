@@ -27,7 +27,8 @@ def wait_for_first_machine(
     """Return the endpoint at which the first machine listens, and wait for it if it has not started.
 
     Args:
-        again: whether it was reached before, so that no answer means an outage rather than a firewall.
+        again: whether this is a reconnection. A missing answer then suggests an outage rather than a
+            firewall.
     """
     began, told = time.monotonic(), again
     while True:
@@ -99,7 +100,9 @@ def await_admission(session: Session, offer: Offer, options: Options, signals: S
 def await_link_check(
     session: Session, offer: Offer, check: Check, options: Options, signals: StopSignalRecorder
 ) -> None:
-    """Wait for all link probes, print the table of machines, and raise if this machine cannot train."""
+    """Wait for the connection tests between the machines, print the table of machines, and raise if this
+    machine cannot train.
+    """
     state, deadline = session.state, time.monotonic() + _CHECK_SECONDS
     while silent := [m for m in check.machines if m.id not in state.links.get(check.id, {})]:
         _raise_if_first_machine_lost(session, offer)

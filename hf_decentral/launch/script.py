@@ -49,7 +49,8 @@ def find_script(options: Options) -> list[str]:
 def describe_program(options: Options) -> Program:
     """Return the script's name, checksum, arguments and package versions, to compare between machines.
 
-    The result has no settings yet. Raises as :func:`find_script` does.
+    The caller fills in the result's ``settings``. Raise a LaunchError if :func:`find_script` rejects the
+    script.
     """
     find_script(options)
     name, *arguments = options.command

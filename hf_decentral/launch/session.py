@@ -20,13 +20,13 @@ SILENT_BEFORE_TRAINING = 10.0
 
 @dataclass
 class RunState:
-    """The state of the run, built from the messages so far. Machines are keyed by their ids.
+    """The state of a multi-machine run, built from the launchers' messages. Machines are keyed by id.
 
     Attributes:
-        joins: the machines that wait to be admitted.
+        joins: the join requests of the machines that wait to be admitted.
         machines: all machines that were ever admitted.
-        links: by check, prober and target.
-        gone: why each machine has left or was lost.
+        links: the connection test results, as ``links[check id][testing machine][tested machine]``.
+        gone: the machines that have left or were lost, each with the reason.
     """
 
     offer: Offer | None = None
@@ -46,7 +46,7 @@ class RunState:
         return [machine for machine in self.machines.values() if machine.id not in self.gone]
 
     def apply(self, message: Message) -> None:
-        """Update the state with one message."""
+        """Record one launcher message, such as a join request or a worker failure, in the run's state."""
         match message:
             case Offer():
                 self.offer = self.offer or message
@@ -81,7 +81,8 @@ class Session:
     """A launcher's connection to a run: the shared message log, and the state built from it.
 
     Attributes:
-        callbacks: called after each poll. On the first machine, one of them admits the others.
+        callbacks: the functions to call after each poll, such as the first machine's handler of join
+            requests.
     """
 
     def __init__(self, address: str, port: int, me: str) -> None:
@@ -96,7 +97,9 @@ class Session:
         for message in self.log.receive():
             self.state.apply(message)
             if isinstance(message, Check) and self.me in (machine.id for machine in message.machines):
-                threading.Thread(target=self._probe_and_post_links, args=(message,), daemon=True).start()
+                threading.Thread(
+                    target=self._test_connections_and_post_results, args=(message,), daemon=True
+                ).start()
         for callback in self.callbacks:
             callback()
 
@@ -113,7 +116,7 @@ class Session:
         self.log.post(messages.Left(self.me, reason))
         self.log.close()
 
-    def _probe_and_post_links(self, check: Check) -> None:
+    def _test_connections_and_post_results(self, check: Check) -> None:
         targets = [m for m in check.machines if m.id != self.me and {m.id, self.me}.intersection(check.new)]
         links = probe_links(targets, rates=self.me == check.sender)
         self.log.post(messages.Links(self.me, check.id, links))

@@ -33,7 +33,9 @@ def parse_assignments(assignments: Sequence[str]) -> dict[str, str]:
 
 
 def collect_settings(flags: Mapping[str, str]) -> dict[str, str]:
-    """Return the checked settings of the launcher's flags, the environment and ``DECENTRAL_CONFIG``."""
+    """Merge and validate the settings from the launcher's flags, the environment and the ``DECENTRAL_CONFIG``
+    file, and return them.
+    """
     named = {}
     if any(name.startswith(_PREFIX) for name in os.environ):
         from hf_decentral.config.sources import read_launch_settings
@@ -62,8 +64,9 @@ def check_settings(settings: Mapping[str, str]) -> None:
 
 
 def make_settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
-    """Return the ``DECENTRAL_*`` environment variables for the workers. ``optim`` is passed as a flag
-    instead.
+    """Return the settings as ``DECENTRAL_*`` environment variables for the workers.
+
+    The ``optim`` setting is left out, because the training script receives it as a flag.
     """
     variables = {f"{_PREFIX}{name.upper()}": value for name, value in settings.items() if name != "optim"}
     return variables if settings.keys() & {"topology", "algorithm"} else _DEFAULT | variables

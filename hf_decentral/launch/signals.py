@@ -13,7 +13,8 @@ class StopSignalRecorder:
     """Records SIGINT, SIGTERM and SIGHUP inside a ``with`` block.
 
     Attributes:
-        received: the signal for the workers, or 0. SIGHUP counts as SIGTERM, on which they save.
+        received: the signal to forward to the workers, or 0 if none has arrived. SIGHUP is recorded as
+            SIGTERM, which makes workers save a checkpoint.
         kill_requested: whether a Ctrl-C has followed the first signal, to kill the workers at once.
     """
 
@@ -42,6 +43,9 @@ class StopSignalRecorder:
             self.kill_requested = True
 
     def exit_if_received(self) -> None:
-        """Exit with status 128 plus the signal, if one was received. Use while there is nothing to save."""
+        """Exit with status 128 plus the signal number if a stop signal has arrived.
+
+        This does not wait for a checkpoint, so call it only while no worker is training.
+        """
         if self.received:
             raise SystemExit(128 + self.received)

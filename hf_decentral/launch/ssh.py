@@ -26,7 +26,8 @@ _OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=15", "Ser
 def make_ssh_command(ssh: str, target: str, words: Sequence[str]) -> list[str]:
     """Return the command that runs ``hf-decentral launch WORDS`` on ``[USER@]HOST[:FOLDER]``.
 
-    The folder defaults to this one. It uses the same Python path as here, or else ``hf-decentral`` on PATH.
+    FOLDER defaults to the local working directory's path. The remote host runs the Python at the same path as
+    the local one if it can, and otherwise ``hf-decentral`` from its PATH.
     """
     parts = _TARGET.fullmatch(target)
     if parts is None:
@@ -56,9 +57,9 @@ def make_ssh_command(ssh: str, target: str, words: Sequence[str]) -> list[str]:
 
 
 class RemoteLaunchers:
-    """The ssh clients of a run, with their output shown line by line.
+    """The ssh processes that start launchers on the other machines and relay their output line by line.
 
-    The launchers behind them end when this machine's store does, so a killed client leaves nothing running.
+    A remote launcher exits when this machine's TCPStore closes, even if its ssh process was killed.
     """
 
     def __init__(self, ssh: str, targets: Sequence[str], words: Sequence[str]) -> None:

@@ -48,7 +48,8 @@ def serve_tcp_store(listener: socket.socket, address: str) -> Iterator[None]:
 class SharedLog:
     """One launcher's access to the message log and heartbeats that all launchers share in a TCPStore.
 
-    A call to a store whose machine has vanished can block for many minutes, so a thread makes all calls.
+    A TCPStore call can block for many minutes if the server's machine vanishes, so a background thread makes
+    all calls.
 
     Args:
         me: the id under which this launcher's heartbeats are counted.
@@ -88,7 +89,9 @@ class SharedLog:
         return time.monotonic() - self._answered_at
 
     def seconds_since_heartbeat(self, launcher: str) -> float:
-        """Return the seconds since a watched launcher's last heartbeat, as of the store's last answer."""
+        """Return the age in seconds of another launcher's last heartbeat, at the time the TCPStore last
+        answered.
+        """
         answered_at = self._answered_at
         return answered_at - self._beats.get(launcher, (0, answered_at))[1]
 

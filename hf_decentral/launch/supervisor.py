@@ -51,11 +51,11 @@ def poll_until(session: Session, condition: Callable[[], object], seconds: float
 
 
 def read_stop_signal(end: ProcessExit) -> int:
-    """Return the signal that a worker handled before exiting with status 128 plus its number, or 0."""
+    """Return the stop signal encoded in a worker's exit status (128 + signal number), or 0 if none."""
     return end.status - 128 if end.status - 128 in STOP_SIGNALS else 0
 
 
-def _describe_stop(stop: Stop, exits: list[ProcessExit]) -> str:
+def _describe_stop_by_signal(stop: Stop, exits: list[ProcessExit]) -> str:
     verdict = f"The run was stopped by {signal.Signals(stop.signal).name}."
     # Python turns SIGINT into an exception, for which hf_decentral.run prints the same warning.
     if any(read_stop_signal(end) or not end.status for end in exits):
@@ -95,7 +95,7 @@ class Supervisor:
             self._announce_worker_exits(workers)
             self._warn_of_early_exit()
             if self._stop and state.done >= state.machines.keys():
-                return 128 + self._stop.signal, _describe_stop(self._stop, workers.poll())
+                return 128 + self._stop.signal, _describe_stop_by_signal(self._stop, workers.poll())
             if state.done >= state.machines.keys():
                 return 0, "The run has finished on all machines."
             if self._signals.kill_requested:
@@ -148,8 +148,9 @@ class Supervisor:
         return make_printable(f"On {self._state.machines[first.sender]}, {first.ending}")
 
     def _warn_of_early_exit(self) -> None:
-        """Warn once if a worker has exited long before the others, which torch would let wait silently for 30
-        minutes.
+        """Warn once if a worker has exited long before the others.
+
+        The others may be blocked in a collective, where torch waits silently for 30 minutes.
         """
         if not self._state.successes or self._stop or self._options.attached:
             return

@@ -66,7 +66,7 @@ class ProcessExit:
         """Return the end of the process's output for an error report: its last traceback, or else its last
         lines.
 
-        Progress bars keep only their last state.
+        A progress bar that redrew its line appears only once, in its final state.
         """
         lines = [line.rstrip("\r").rpartition("\r")[2] for line in self.output.split("\n")]
         lines = [_RANK_PREFIX.sub("", line)[:_LINE_LENGTH] for line in lines if line.strip()]
@@ -80,8 +80,8 @@ class Workers:
 
     Args:
         flags: torchrun's flags for the rendezvous.
-        words: what follows ``python -m`` in a worker's command.
-        variables: added to the environment.
+        words: the module and arguments that each worker runs with ``python -m``.
+        variables: extra environment variables for the workers.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class Workers:
         return list(self._exits.values())
 
     def have_ended(self) -> bool:
-        """Return whether no worker is left."""
+        """Return whether all of this machine's workers have exited."""
         return len(self.poll()) >= self._processes or self._torchrun.returncode is not None
 
     def send_signal(self, number: int) -> None:

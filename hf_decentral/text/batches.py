@@ -30,23 +30,23 @@ logger = logging.getLogger(__name__)
 IntArray = npt.NDArray[np.int64]
 
 
-def _get_batch_range(number: int, batch_size: int | Fraction) -> tuple[int, int]:
-    """Return the start and end index of the sequences in batch ``number``.
+def _get_batch_index_range(batch_index: int, batch_size: int | Fraction) -> tuple[int, int]:
+    """Return the start and end index of the sequences in batch ``batch_index``.
 
     Batches are numbered across all workers.
     """
-    return int(number * batch_size), int((number + 1) * batch_size)
+    return int(batch_index * batch_size), int((batch_index + 1) * batch_size)
 
 
 class ContextBatches(Iterator[torch.Tensor]):
     """An endless iterator over one worker's shuffled batches from a flat token array.
 
-    The array is split into contexts, which are shuffled in each epoch by the seed. In each step the workers
-    take the next ``workers * batch_size`` contexts, each its own slice. So no context is read twice in an
-    epoch, and the global batch does not depend on the number of workers.
+    The array is split into fixed-length sequences (contexts), which are shuffled in each epoch by the seed.
+    In each step the workers take the next ``workers * batch_size`` contexts, each its own slice. So no
+    context is read twice in an epoch, and the global batch does not depend on the number of workers.
 
-    A fractional ``batch_size`` is a mean: with 15/2, batches have 7 or 8 contexts. This keeps a global batch
-    exact when the workers do not divide it.
+    ``batch_size`` may be a fraction, for a global batch size that is not a multiple of the number of workers.
+    With 15/2, batches have 7 or 8 contexts.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class ContextBatches(Iterator[torch.Tensor]):
         if self.taken == self.per_epoch:
             self.epoch, self.taken = self.epoch + 1, 0
             self._order = self._shuffle_sequence_order()
-        first, end = _get_batch_range(self.taken * self.workers + self.worker, self.batch_size)
+        first, end = _get_batch_index_range(self.taken * self.workers + self.worker, self.batch_size)
         self.taken += 1
         rows = self.contexts[self._order[first:end]]
         return torch.from_numpy(rows.astype(np.int64))
@@ -93,9 +93,10 @@ class ContextBatches(Iterator[torch.Tensor]):
         return {"epoch": self.epoch, "contexts": int(self.taken * self.workers * self.batch_size)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume at the saved position in the epoch.
+        """Resume iterating at the epoch and position that ``state_dict`` saved.
 
-        If the number of workers changed, round up to a whole step.
+        After a change in the number of workers, the position may fall inside a global batch. Iteration then
+        resumes at the next global batch.
         """
         self.epoch = int(state["epoch"])
         step = self.workers * self.batch_size
@@ -119,7 +120,10 @@ class StreamBatches(Iterator[torch.Tensor]):
         worker: int,
         workers: int,
     ) -> None:
-        """Start the stream. ``shape`` is ``(batch_size, block_size)``; ``fraction`` is the held-out share."""
+        """Start streaming this worker's documents from the corpus.
+
+        ``shape`` is ``(batch_size, block_size)``. ``fraction`` is the share of documents kept for validation.
+        """
         self.corpus, self.tokenizer, self.fraction, self.shape = corpus, tokenizer, fraction, shape
         self.worker, self.workers = worker, workers
         self.epoch = self.documents = self.taken = 0
@@ -143,7 +147,7 @@ class StreamBatches(Iterator[torch.Tensor]):
             self.epoch, self.documents = self.epoch + 1, 0
 
     def __next__(self) -> torch.Tensor:
-        first, end = _get_batch_range(self.taken * self.workers + self.worker, self.shape[0])
+        first, end = _get_batch_index_range(self.taken * self.workers + self.worker, self.shape[0])
         batch_size, block_size = end - first, self.shape[1]
         self.taken += 1
         while len(self.rest) < batch_size * block_size:
@@ -177,7 +181,7 @@ def make_validation_batches(
 
     Args:
         tokens: ``[V]`` validation tokens.
-        limit: the maximum number of contexts, spread evenly over the text; 0 takes all.
+        limit: the maximum number of sequences, spread evenly over the text; 0 takes all.
 
     Returns:
         Batches ``[≤ batch_size, block_size]``; one worker may have fewer than another, or none.
@@ -203,8 +207,11 @@ class TokenBatches(Sampler[list[int]]):
 
     Rows are sorted by length and split into steps of ``workers * k`` consecutive rows, with ``k`` as large as
     ``max_tokens`` allows. A step's rows go to the workers round-robin, so all get batches of similar size and
-    length. A row's length is that of its longer side, so a padded batch has at most ``max_tokens`` tokens on
-    either side. The seed and the epoch shuffle the steps and the rows of equal length, alike on all workers.
+    length.
+
+    A row's length is that of its source or target, whichever is longer. So the padded sources and the padded
+    targets each fit ``max_tokens``. The seed and the epoch shuffle the steps and the rows of equal length,
+    identically on all workers.
 
     Every row appears once in an epoch, with one exception: if all batches have a single row and the workers
     do not divide the number of rows, up to ``workers - 1`` rows appear twice. A row longer than
@@ -232,7 +239,8 @@ class TokenBatches(Sampler[list[int]]):
 
         Args:
             lengths: the token count of each row ``[N]``, or of its source and target ``[N, 2]``.
-            max_tokens: the limit on padded tokens per side and worker; the paper's 25,000 are global.
+            max_tokens: the limit on padded source tokens, and on padded target tokens, in one worker's batch.
+                The 25,000 of arXiv 2410.11998 are a total over all workers.
             seed: seeds the shuffle, together with the epoch.
             shuffle: if False, batches go from the longest rows to the shortest.
             drop_longer_than: drop the rows whose source or target has more tokens than this.
@@ -284,13 +292,13 @@ class TokenBatches(Sampler[list[int]]):
             yield self._rows[order[start + self.worker : end : self.workers]].tolist()
 
 
-def _split_rows_into_global_batches(longest_first: IntArray, max_tokens: int, workers: int) -> IntArray:
+def _split_rows_into_global_batches(descending_lengths: IntArray, max_tokens: int, workers: int) -> IntArray:
     """Split rows sorted by length into global batches that fit ``max_tokens`` per worker and have at least
     ``workers`` rows.
 
     Return each one's start and end row, ``[steps, 2]``.
     """
-    fits = np.maximum(max_tokens // np.maximum(longest_first, 1), 1).tolist()
+    fits = np.maximum(max_tokens // np.maximum(descending_lengths, 1), 1).tolist()
     rows = len(fits)
     starts = [0]
     while starts[-1] + workers * fits[starts[-1]] < rows:

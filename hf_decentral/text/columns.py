@@ -14,7 +14,7 @@ TRANSLATION = "translation"
 
 
 class NumericText(str):
-    """A string that was a number in the JSON file; the type lets readers detect columns of only numbers."""
+    """The text of a JSON number, as a ``str`` subclass so that readers can detect all-numeric columns."""
 
 
 class JsonFloat(float):

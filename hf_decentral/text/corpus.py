@@ -61,7 +61,8 @@ class Corpus:
                 yield number, text
 
     def valid(self, fraction: float) -> Iterator[str]:
-        """Return the validation documents: the dataset's own split, or one in every ``1 / fraction``.
+        """Return the validation documents: the dataset's validation split if it has one, else an evenly
+        spaced ``fraction`` of its documents.
 
         They are chosen by position, so that runs with different seeds are evaluated on the same text.
         """
@@ -152,8 +153,8 @@ def _is_blank_file(file: Path, column: str) -> bool:
         return False
 
 
-def _list_text_files(folder: Path) -> list[Path]:
-    """Return the files of a folder that hold its text, and warn about the others."""
+def _select_document_files(folder: Path) -> list[Path]:
+    """Return the files in a dataset folder to read documents from, and warn about the skipped files."""
     visible = [
         file
         for file in folders.list_files(folder)
@@ -168,7 +169,7 @@ def _list_text_files(folder: Path) -> list[Path]:
 def _list_data_files(path: Path) -> list[Path]:
     """Return the sorted files to read: ``path`` itself, or the supported files below it if it is a folder."""
     if path.is_dir():
-        files = _list_text_files(path)
+        files = _select_document_files(path)
     else:
         files = [path] if decoding.get_extension(path) in (*SUFFIXES, *MARKDOWN, *readers.EXTENSIONS) else []
     if not files:

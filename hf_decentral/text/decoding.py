@@ -86,13 +86,13 @@ def _open_text(path: Path, universal: bool) -> TextIO:
         head = binary.read(_HEAD_BYTES)
     encoding = next((name for mark, name in _ENCODINGS.items() if head.startswith(mark)), "utf-8-sig")
     text = head.decode(encoding, "ignore")
-    newline = None if universal or _ends_lines_with_cr(text) else "\n"
+    newline = None if universal or _uses_cr_line_endings(text) else "\n"
     # Strict decoding fails on a whole buffer; escaped bytes let the caller name the line.
     file: TextIO = module.open(path, "rt", encoding=encoding, errors="surrogateescape", newline=newline)
     return file
 
 
-def _ends_lines_with_cr(text: str) -> bool:
+def _uses_cr_line_endings(text: str) -> bool:
     lone = len(re.findall(r"\r(?![\r\n])", text))
     return lone > text.count("\n")
 

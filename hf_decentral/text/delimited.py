@@ -44,7 +44,7 @@ class _DelimitedFile:
     header_line: int = 0
 
     def read_lines(self) -> Iterator[tuple[int, str]]:
-        return itertools.islice(_read_clean_lines(self.path), self.header_line, None)
+        return itertools.islice(_read_lines_without_endings(self.path), self.header_line, None)
 
     def read_rows_without_quoting(self) -> Iterator[tuple[int, list[str], list[str]]]:
         """Yield the line number, cells and raw lines of each row, treating quotes as ordinary text."""
@@ -74,8 +74,9 @@ class _DelimitedFile:
             ) from error
 
     def looks_like_merged_rows(self, lines: list[str]) -> bool:
-        """Return whether a stray quote may have merged several rows into one: the row spans several lines,
-        and the first and last each have a full row's separators.
+        """Return whether an unmatched quote may have made the CSV parser read several rows as one.
+
+        The sign is a multi-line row whose first and last lines each have enough separators for a whole row.
         """
         if len(lines) == 1:
             return False
@@ -89,7 +90,11 @@ def read_rows(path: Path, columns: ColumnSelection, warn: Warn) -> Iterator[list
         DataError: no header with these columns, unbalanced quotes, or a row with too many cells.
     """
     csv.field_size_limit(max(csv.field_size_limit(), CELL_CHARACTERS))
-    head = list(itertools.islice((item for item in _read_clean_lines(path) if item[1].strip()), HEADER_LINES))
+    head = list(
+        itertools.islice(
+            (item for item in _read_lines_without_endings(path) if item[1].strip()), HEADER_LINES
+        )
+    )
     if not head:
         return
     table = _detect_header(path, head, columns, warn) or _detect_headerless_layout(path, head, columns)
@@ -120,7 +125,7 @@ def read_rows(path: Path, columns: ColumnSelection, warn: Warn) -> Iterator[list
         yield [cells[index] for index in indices]
 
 
-def _read_clean_lines(path: Path) -> Iterator[tuple[int, str]]:
+def _read_lines_without_endings(path: Path) -> Iterator[tuple[int, str]]:
     for number, line in decoding.read_lines_with_length_limit(path, CELL_CHARACTERS):
         yield number, line.lstrip("\ufeff").rstrip("\r\n").replace("\r", " ")
 
@@ -137,7 +142,7 @@ def _detect_header(
     """
     # A header of one column fits every separator, so the extension's own is tried first.
     separators = ("," if decoding.get_extension(path) == ".csv" else "") + SEPARATORS
-    candidates = first_lines[:1] if _are_selected_by_number(columns) else first_lines
+    candidates = first_lines[:1] if _are_columns_given_by_number(columns) else first_lines
     for (number, line), separator in itertools.product(candidates, separators):
         names = _split_cells(line, separator)
         counts = [names.count(columns.find_matching_key(name, names)) for name in columns.names]
@@ -155,7 +160,7 @@ def _detect_header(
     return None
 
 
-def _are_selected_by_number(columns: ColumnSelection) -> bool:
+def _are_columns_given_by_number(columns: ColumnSelection) -> bool:
     return all(name.isdecimal() for name in columns.names)
 
 
@@ -188,8 +193,9 @@ def _has_escaped_quotes(cell: str) -> bool:
 
 
 def _uses_csv_quoting(table: _DelimitedFile, warn: Warn) -> bool:
-    """Return whether quotes in a delimited file are CSV quoting rather than text: all are well-formed, and
-    some were necessary.
+    """Return whether a CSV or TSV file's quotes should be parsed as CSV quoting rather than kept as text.
+
+    They must all be well-formed, and either enclose a special character somewhere or follow Excel's style.
     """
     separator = re.escape(table.separator)
     cell = f'(?: ?{_QUOTED}|[^"{separator}]*)'
@@ -220,12 +226,13 @@ def _uses_csv_quoting(table: _DelimitedFile, warn: Warn) -> bool:
     return necessary or (first > 0 and like_excel)
 
 
-def _check_no_extra_cells(table: _DelimitedFile, number: int, cells: list[str]) -> None:
+def _check_no_extra_cells(table: _DelimitedFile, line_number: int, cells: list[str]) -> None:
     """Refuse a row that is wider than the header, unless it only has trailing separators."""
     last = max(index for index, name in enumerate(table.names) if name)
     if "".join(cells[last + 1 :]).strip():
         raise DataError(
-            f"line {number} of {str(table.path)!r} has {len(cells)} cells separated by {table.separator!r}",
+            f"line {line_number} of {str(table.path)!r} has {len(cells)} cells "
+            f"separated by {table.separator!r}",
             f"expected {len(table.names)}, as in the first row",
             "remove the separator from the text, or save the file with a program that quotes such cells",
         )

@@ -42,7 +42,7 @@ def is_readme_or_license(file: Path) -> bool:
 
 
 def select_files_by_extension(files: Sequence[Path], *preferred: Sequence[str]) -> list[Path]:
-    """Return the files that match the first usable group of extensions in ``preferred``.
+    """Try each group of extensions in ``preferred`` in order, and return the files of the first that matches.
 
     A group that matches only READMEs and licences is skipped.
     """
@@ -70,8 +70,8 @@ def path_names_a_split(folder: Path, file: Path) -> bool:
 def _infer_split(folder: Path, file: Path) -> tuple[str, str]:
     """Infer a file's dataset split from its path ("" if none).
 
-    Also return, if the name is ambiguous, the name with ``*`` for the split word: ``wiki_*`` for
-    ``wiki_test.txt``.
+    Return ``(split, pattern)``. If the split word is only part of a longer name, ``pattern`` is that name
+    with ``*`` in the word's place: ``wiki_test.txt`` gives ``("test", "wiki_*")``.
     """
     if words := _EXPLICIT.findall(file.name.lower()):
         return SPLIT_WORDS[words[-1]], ""
@@ -88,8 +88,8 @@ def assign_text_splits(
 ) -> tuple[list[Path], list[Path]]:
     """Return the training and validation files of a folder of documents, without the ``blank`` ones.
 
-    Documents have arbitrary titles, so ``turing_test.txt`` is held out only beside ``turing_train.txt``,
-    ``train.txt`` or ``train/``.
+    File names decide the split, but "test" may just be a word in a title. So ``turing_test.txt`` counts as a
+    test file only if the folder also has ``turing_train.txt``, ``train.txt`` or ``train/``.
     """
     named = {file: _infer_split(folder, file) for file in files}
     patterns = {pattern for split, pattern in named.values() if split == "train"}

@@ -69,15 +69,17 @@ class Bleu:
     """A corpus BLEU score, with the statistics it was computed from.
 
     Attributes:
-        score: 0 … 100.
-        signature: sacrebleu's own; scores with different signatures are not comparable.
+        score: the BLEU score, 0 … 100.
+        signature: sacrebleu's description of its settings; scores with different signatures are not
+            comparable.
         tokenizer: the name of the tokenizer.
-        precisions: of 1-, 2-, 3- and 4-grams, 0 … 100.
-        counts: predicted n-grams that occur in a reference, for n = 1 … 4.
-        totals: all predicted n-grams, for n = 1 … 4.
-        brevity_penalty: 0 … 1.
-        predicted_tokens: tokens of all predictions.
-        reference_tokens: tokens of all references; with several per sentence, the closest in length counts.
+        precisions: the n-gram precisions for n = 1 … 4, each 0 … 100.
+        counts: the number of predicted n-grams that occur in a reference, for n = 1 … 4.
+        totals: the number of all predicted n-grams, for n = 1 … 4.
+        brevity_penalty: the factor that penalizes too short predictions, 0 … 1.
+        predicted_tokens: the number of tokens in all predictions.
+        reference_tokens: the number of tokens in all references. If a sentence has several, the one closest
+            in length to the prediction counts.
     """
 
     score: float
@@ -192,10 +194,9 @@ def meteor(
     """Compute corpus METEOR, from 0 to 1, as the mean of nltk's sentence scores, like `evaluate` does.
 
     A sentence is scored against its best reference, ignoring case; it scores 0 if one or both are empty.
-    Words are tokenized line by line, which needs no download and splits off only a line's last full stop.
-    Stemming and synonyms are English. Other languages match only by equal words and English stems, and text
-    without spaces (Chinese, Japanese) hardly matches at all. Synonyms are looked up by stem: ``auto`` matches
-    ``car``, but ``automobile`` does not.
+    Tokenization needs no download, and makes only a line's final full stop a separate token. The stemmer and
+    synonyms are English, so other languages match mostly by equal words, and Chinese or Japanese hardly at
+    all. Words are stemmed before the synonym lookup: ``auto`` matches ``car``, but ``automobile`` does not.
 
     Args:
         predictions: N strings.
@@ -349,10 +350,10 @@ def validate_inputs(
 
     Raise if there are fewer than ``least`` sentences.
     """
-    hypotheses = _to_strings(predictions, "predictions")
+    hypotheses = _require_string_list(predictions, "predictions")
     entries = [
-        [entry] if isinstance(entry, str) else _to_strings(entry, f"references[{k}]")
-        for k, entry in enumerate(_to_list(references, "references"))
+        [entry] if isinstance(entry, str) else _require_string_list(entry, f"references[{k}]")
+        for k, entry in enumerate(_require_list(references, "references"))
     ]
     if len(hypotheses) != len(entries) or len(hypotheses) < least or [] in entries:
         empty = f", and references[{entries.index([])}] is empty" if [] in entries else ""
@@ -365,24 +366,24 @@ def validate_inputs(
     return hypotheses, entries
 
 
-def _to_list(given: Any, name: str) -> list[Any]:
+def _require_list(value: Any, name: str) -> list[Any]:
     # Columns of `datasets` and arrays are not a `Sequence`, so only unordered types are rejected.
-    if not isinstance(given, Iterable) or isinstance(given, str | bytes | Mapping | Set):
-        raise _make_not_text_error(given, name)
-    return list(given)
+    if not isinstance(value, Iterable) or isinstance(value, str | bytes | Mapping | Set):
+        raise _make_input_type_error(value, name)
+    return list(value)
 
 
-def _to_strings(given: Any, name: str) -> list[str]:
-    texts = _to_list(given, name)
+def _require_string_list(value: Any, name: str) -> list[str]:
+    texts = _require_list(value, name)
     for k, text in enumerate(texts):
         if not isinstance(text, str):
-            raise _make_not_text_error(text, f"{name}[{k}]")
+            raise _make_input_type_error(text, f"{name}[{k}]")
     return texts
 
 
-def _make_not_text_error(given: object, name: str) -> DataError:
+def _make_input_type_error(value: object, name: str) -> DataError:
     return DataError(
-        f"{str(given)[:40]!r}, a {type(given).__name__}, was given as {name}",
+        f"{str(value)[:40]!r}, a {type(value).__name__}, was given as {name}",
         "expected lists with one entry for each sentence: a string, or for references also a list of strings",
         "put a single sentence into a list; leave out a missing one on both sides; an empty one is ''",
     )

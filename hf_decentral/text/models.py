@@ -105,10 +105,10 @@ def transformer(
     Args:
         size: a name in `SIZES`.
         tokenizer: from `load_vocabulary`, or any other that has pad and eos.
-        dropout: after each sublayer and on the embeddings; None takes the size's default.
+        dropout: the dropout rate after each sublayer and on the embeddings; None takes the size's default.
         max_positions: the maximum length of a source or a target, in tokens.
-        inner_dropout: on the attention weights and inside the feed-forward layers. None takes ``dropout``,
-            as ``torch.nn.Transformer`` does, which the authors of arXiv 2410.11998 train.
+        inner_dropout: the dropout rate on the attention weights and inside the feed-forward layers. None uses
+            ``dropout``, like the ``torch.nn.Transformer`` trained in arXiv 2410.11998.
 
     Raises:
         SettingsError: an unknown size, or a number out of range.
@@ -125,14 +125,16 @@ def transformer(
             raise out_of_range(name, value, "from 0 to below 1", "the paper's is 0.1, or 0.3 for big")
     if max_positions < 2:
         raise out_of_range("max_positions", max_positions, "at least 2", "512 is enough for most sentences")
-    model: Any = transformers.MarianMTModel(_build_config(row, rate, inner, max_positions, tokenizer))
+    model: Any = transformers.MarianMTModel(_build_marian_config(row, rate, inner, max_positions, tokenizer))
     new_generation: Any = transformers.GenerationConfig
     model.generation_config = new_generation(max_length=max_positions, **_get_special_token_ids(tokenizer))
     return model
 
 
 def read_inner_dropout(checkpoint: Path) -> float | None:
-    """Return the ``inner_dropout`` of a saved `transformer`, or None if its configuration is unreadable."""
+    """Return the attention and feed-forward dropout rate of a saved model, or None if its configuration is
+    unreadable.
+    """
     try:
         config = json.loads((checkpoint / "config.json").read_text(encoding="utf-8"))
         return float(config.get("attention_dropout", 0.0))
@@ -151,21 +153,25 @@ def _get_special_token_ids(tokenizer: Any) -> dict[str, int]:
     }
 
 
-def _build_config(
-    row: TransformerDimensions, dropout: float, inner_dropout: float, max_positions: int, tokenizer: Any
+def _build_marian_config(
+    dimensions: TransformerDimensions,
+    dropout: float,
+    inner_dropout: float,
+    max_positions: int,
+    tokenizer: Any,
 ) -> Any:
     import transformers
 
     new: Any = transformers.MarianConfig
     return new(
         vocab_size=len(tokenizer),
-        d_model=row.width,
-        encoder_layers=row.layers,
-        decoder_layers=row.layers,
-        encoder_attention_heads=row.heads,
-        decoder_attention_heads=row.heads,
-        encoder_ffn_dim=row.feed_forward,
-        decoder_ffn_dim=row.feed_forward,
+        d_model=dimensions.width,
+        encoder_layers=dimensions.layers,
+        decoder_layers=dimensions.layers,
+        encoder_attention_heads=dimensions.heads,
+        decoder_attention_heads=dimensions.heads,
+        encoder_ffn_dim=dimensions.feed_forward,
+        decoder_ffn_dim=dimensions.feed_forward,
         dropout=dropout,
         attention_dropout=inner_dropout,
         activation_dropout=inner_dropout,

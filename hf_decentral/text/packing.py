@@ -57,14 +57,15 @@ def make_cache_key(**parts: object) -> str:
 def build_cache_once(folder: Path, build: Callable[[Path], Any], is_complete: Callable[[Path], bool]) -> Path:
     """Build a cache folder unless it is complete, and return it. One process builds while the others wait.
 
-    This uses a file lock rather than a collective, because building may outlast the process group's timeout,
-    and so that every process raises a build error itself. A process that dies releases its lock.
+    The processes synchronize through a file lock, because a collective could time out during a long build. If
+    the build fails or its process dies, the lock is released and the next process tries, so each one raises a
+    build error itself.
     """
     if is_complete(folder):
         return folder
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with _acquire_lock(folder):
+        with _acquire_cache_lock(folder):
             if is_complete(folder):
                 return folder
             temporary = folder.with_name(f"{folder.name}.partial-{os.getpid()}")
@@ -85,7 +86,7 @@ def build_cache_once(folder: Path, build: Callable[[Path], Any], is_complete: Ca
     return folder
 
 
-def _acquire_lock(folder: Path) -> AbstractContextManager[Any]:
+def _acquire_cache_lock(folder: Path) -> AbstractContextManager[Any]:
     lock = FileLock(f"{folder}.lock")
     try:
         return lock.acquire(timeout=QUIET_SECONDS)
@@ -146,8 +147,8 @@ def _tokenize_in_parallel(
     """Tokenize documents in a thread pool; yield, in order, each batch's number of documents and its flat
     token array.
 
-    Rust tokenizers release the GIL, so threads use all cores. Unlike the tokenizer's own pool, they do not
-    depend on TOKENIZERS_PARALLELISM, and overlap with reading; unlike forking, they are safe beside NCCL.
+    Rust tokenizers release the GIL, so the threads use all cores and run while the next documents are read.
+    They also work with TOKENIZERS_PARALLELISM off and, unlike forked processes, are safe with NCCL.
     """
 
     def encode(task: list[str]) -> tuple[int, Tokens]:

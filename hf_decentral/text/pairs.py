@@ -63,9 +63,9 @@ def load_pairs(
 ) -> Any:
     """Load sentence pairs from files or a dataset; with neither, load the sample bundled with the package.
 
-    Training rows with a blank side are dropped and counted in the log. The other splits keep them, since an
-    empty reference is scored too. Rows with equal sides are kept. Text is normalized by `clean`, and a file
-    with NUL bytes is rejected. The result is stored in the cache of `datasets`.
+    Training rows with a blank source or target are dropped and counted in the log. Other splits keep them,
+    since an empty reference is scored too. Rows whose source equals the target are kept. Text is normalized
+    by `clean`, and a file with NUL bytes is rejected. The result is stored in the cache of `datasets`.
 
     Args:
         source_lang, target_lang: languages to translate from and to, for example ``en`` and ``de``; the code
@@ -89,9 +89,9 @@ def load_pairs(
     if limit is not None and limit < 1:
         raise out_of_range("limit", limit, "a number of rows, 1 or more", "leave it out to read all")
     columns = _choose_source_target_columns(source_lang, target_lang, source_column, target_column)
-    files = _validate_files(dataset_name, columns, train=train, validation=validation, test=test)
+    files = _validate_split_paths(dataset_name, columns, train=train, validation=validation, test=test)
     if dataset_name is not None:
-        splits = _load_dataset(dataset_name, dataset_config, columns, limit)
+        splits = _load_pairs_from_dataset(dataset_name, dataset_config, columns, limit)
     else:
         splits = {split: _load_pairs_from_files([path], columns, limit) for split, path in files.items()}
         splits = splits or _load_bundled_pairs(source_lang, target_lang, limit)
@@ -100,7 +100,7 @@ def load_pairs(
     return datasets.DatasetDict(splits)
 
 
-def _validate_files(
+def _validate_split_paths(
     dataset_name: str | None, columns: ColumnSelection, **files: str | Path | None
 ) -> dict[str, Path]:
     paths = {split: Path(path).expanduser() for split, path in files.items() if path is not None}
@@ -201,7 +201,7 @@ def _write_pairs_cache(
         packing.make_progress_bar(f"Reading {paths[0].name}", "pairs") as bar,
     ):
         while batch := list(itertools.islice(rows, BATCH)):
-            writer.write_table(pyarrow.table(_clean_pairs(batch), schema=schema))
+            writer.write_table(pyarrow.table(_normalize_pair_texts(batch), schema=schema))
             count += len(batch)
             bar.update(len(batch))
     if count == 0:
@@ -209,11 +209,11 @@ def _write_pairs_cache(
     (folder / "warnings.json").write_text(json.dumps(warnings))
 
 
-def _clean_pairs(pairs: list[list[str]]) -> dict[str, list[str]]:
+def _normalize_pair_texts(pairs: list[list[str]]) -> dict[str, list[str]]:
     return {"source": [clean(pair[0]) for pair in pairs], "target": [clean(pair[1]) for pair in pairs]}
 
 
-def _load_dataset(
+def _load_pairs_from_dataset(
     name: str, config: str | None, columns: ColumnSelection, limit: int | None
 ) -> dict[str, Any]:
     path = Path(name).expanduser()
@@ -321,7 +321,7 @@ def _load_hub_pairs(
 
 def _extract_pairs(batch: dict[str, list[Any]], place: str, columns: ColumnSelection) -> dict[str, list[str]]:
     rows = (dict(zip(batch, values, strict=True)) for values in zip(*batch.values(), strict=True))
-    return _clean_pairs([columns.get_row_texts(row, place) for row in rows])
+    return _normalize_pair_texts([columns.get_row_texts(row, place) for row in rows])
 
 
 def _drop_blank_pairs(rows: Any, name: str) -> Any:
@@ -345,7 +345,8 @@ def _drop_blank_pairs(rows: Any, name: str) -> Any:
 def _load_bundled_pairs(source_lang: str, target_lang: str, limit: int | None) -> dict[str, Any]:
     """Return the bundled sample, split 80/10/10 into training, validation and test pairs.
 
-    A hash of the English side picks the split, so it is the same in both directions and for all languages.
+    Each pair is assigned by a hash of its English sentence, so the splits are the same for all languages and
+    both translation directions.
     """
     shipped = {path.name.removesuffix(".permissive.jsonl"): path for path in TINY.glob("*.permissive.jsonl")}
     languages = {re.split("[_-]", name)[0] for name in (source_lang, target_lang)}

@@ -49,8 +49,10 @@ class TextData:
     def validation(
         self, block_size: int, batch_size: int, *, worker: int = 0, workers: int = 1, limit: int = 0
     ) -> list[Any]:
-        """Return this worker's validation batches, out of at most ``limit`` sequences over all workers. 0
-        means all, or 1,024 for a streamed dataset.
+        """Return this worker's share of the validation batches.
+
+        ``limit`` caps the number of sequences over all workers. A limit of 0 takes all sequences, or 1,024 if
+        the dataset is streamed.
         """
         if self.packed is not None:
             tokens = self.packed.valid

@@ -158,7 +158,7 @@ def _stream_json_values(path: Path) -> Iterator[tuple[int, Any]]:
                 part = f"the unfinished or malformed value ({_describe_json_error(error)}) at line {number}"
                 raise decoding.make_too_long_error(path, part, longest) from error
             # The value may only be incomplete. Doubling keeps the retries linear in its length.
-            if more := _read_at_least_characters(chunks, max(BLOCK, len(text) - start)):
+            if more := _join_next_chunks(chunks, max(BLOCK, len(text) - start)):
                 text, position = text[start:] + more, 0
                 continue
             if start < len(text):
@@ -170,11 +170,11 @@ def _stream_json_values(path: Path) -> Iterator[tuple[int, Any]]:
         number += text.count("\n", start, position)
 
 
-def _read_at_least_characters(chunks: Iterator[str], characters: int) -> str:
+def _join_next_chunks(chunks: Iterator[str], min_characters: int) -> str:
     taken = []
-    while characters > 0 and (chunk := next(chunks, "")):
+    while min_characters > 0 and (chunk := next(chunks, "")):
         taken.append(chunk)
-        characters -= len(chunk)
+        min_characters -= len(chunk)
     return "".join(taken)
 
 
@@ -184,9 +184,9 @@ def _describe_json_error(error: Exception) -> str:
     return "it is nested too deeply" if isinstance(error, RecursionError) else str(error)
 
 
-def _make_invalid_json_error(path: Path, number: int, cause: str) -> DataError:
+def _make_invalid_json_error(path: Path, line_number: int, cause: str) -> DataError:
     return DataError(
-        f"line {number} of {str(path)!r} is not a JSON object ({cause})",
+        f"line {line_number} of {str(path)!r} is not a JSON object ({cause})",
         "expected one JSON object on each line, or one array of objects",
         "correct or remove it; a file of plain text is named .txt",
     )

@@ -55,7 +55,7 @@ def load_tokenizer(name: str, corpus: Corpus, fraction: float, cache_dir: str | 
         tokenizer = _load_or_train_bpe(texts, f"{corpus.fingerprint} {fraction}", int(size), cache_dir)
         _warn_if_vocabulary_changed(tokenizer, corpus, fraction, int(size), cache_dir)
     else:
-        tokenizer = _load_pretrained(name)
+        tokenizer = _load_pretrained_tokenizer(name)
     if tokenizer.eos_token_id is None:
         raise DataError(
             f"tokenizer {name!r} has no end-of-text token",
@@ -73,10 +73,10 @@ def _warn_if_vocabulary_changed(
     old checkpoints may depend on it.
     """
     unversioned = corpus.fingerprint.removesuffix(READER_VERSION)
-    earlier = _get_cache_folder(f"{unversioned} {fraction}", size, cache_dir)
+    earlier = _get_bpe_cache_folder(f"{unversioned} {fraction}", size, cache_dir)
     if unversioned == corpus.fingerprint or not (earlier / "tokenizer_config.json").exists():
         return
-    if _load_pretrained(str(earlier)).get_vocab() != tokenizer.get_vocab():
+    if _load_pretrained_tokenizer(str(earlier)).get_vocab() != tokenizer.get_vocab():
         logger.warning(
             "An earlier version read %s differently (line ends or held-out files) and trained another "
             "vocabulary. Checkpoints of that version need --tokenizer %s",
@@ -85,12 +85,14 @@ def _warn_if_vocabulary_changed(
         )
 
 
-def _get_cache_folder(fingerprint: str, size: int, cache_dir: str | None, sentences: bool = False) -> Path:
+def _get_bpe_cache_folder(
+    fingerprint: str, size: int, cache_dir: str | None, sentences: bool = False
+) -> Path:
     name = packing.make_cache_key(form=2, size=size, text=fingerprint, sentences=sentences and MIN_FREQUENCY)
     return packing.get_cache_root(cache_dir) / "tokenizers" / name
 
 
-def _load_pretrained(name: str) -> Any:
+def _load_pretrained_tokenizer(name: str) -> Any:
     import transformers
 
     folder = Path(name).expanduser()
@@ -164,11 +166,14 @@ def _iter_sentence_batches(pairs: Any) -> Iterator[list[str]]:
 def _load_or_train_bpe(
     texts: Any, fingerprint: str, size: int, cache_dir: str | None, *, sentences: bool = False
 ) -> Any:
-    """Return the cached tokenizer for this fingerprint, and train it on ``texts`` first if there is none."""
+    """Load a BPE tokenizer from the cache, or train it on ``texts`` and cache it.
+
+    ``fingerprint`` identifies the texts in the cache key.
+    """
     import transformers
 
     folder = packing.build_cache_once(
-        _get_cache_folder(fingerprint, size, cache_dir, sentences),
+        _get_bpe_cache_folder(fingerprint, size, cache_dir, sentences),
         lambda temporary: _train_bpe(texts, size, sentences).save_pretrained(str(temporary)),
         lambda folder: (folder / "tokenizer_config.json").exists(),
     )
