@@ -49,7 +49,8 @@ def test_it_holds_its_license_and_no_tests(unpacked: Path):
 
 def test_the_demo_finds_its_script_inside(unpacked: Path, tmp_path: Path):
     ask = (
-        "import hf_decentral.experiments.catalog as c; print(c.find_bundled_file('scripts/pretrain_gpt2.py'))"
+        "from hf_decentral.experiments.catalog import find_bundled_file\n"
+        "print(find_bundled_file('scripts', 'pretrain_gpt2.py'))"
     )
     results = subprocess.run(
         [sys.executable, "-c", ask],
