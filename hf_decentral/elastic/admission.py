@@ -28,7 +28,7 @@ class ReachabilityTester:
     their tests.
 
     Args:
-        notify: called when a test has ended.
+        notify: a callback that runs whenever a connection test has ended.
     """
 
     def __init__(self, config: ElasticConfig, status: HostStatus, notify: Callable[[], None]) -> None:
@@ -74,14 +74,14 @@ class ReachabilityTester:
         outcome.append(problem)
         self._notify()
 
-    def _move_store_off_loopback(self, others: Sequence[HostStatus]) -> None:
+    def _move_store_off_loopback(self, other_hosts: Sequence[HostStatus]) -> None:
         """Move this host's TCPStore from a loopback address to the interface that routes to the other hosts.
 
         This is needed on the host that was given the lighthouse's address as localhost.
         """
         if not has_loopback_address(self._status) or os.environ.get("GLOO_SOCKET_IFNAME"):
             return
-        for host in sorted(others, key=lambda host: (not host.committed, host.name)):
+        for host in sorted(other_hosts, key=lambda host: (not host.committed, host.name)):
             with suppress(OSError, ValueError):
                 if not has_loopback_address(host):
                     # Numeric only: looking up a name would hold up the quorum.
@@ -96,7 +96,9 @@ class ReachabilityTester:
 
 
 class JoinFailureTracker:
-    """Counts failed attempts to join the run, by slot (host index), since a restarted host has a new name."""
+    """Counts each host's failed attempts to join the run. Hosts are identified by their index (slot), since a
+    restarted host gets a new name.
+    """
 
     def __init__(self, config: ElasticConfig, status: HostStatus) -> None:
         self._status, self._refusal_seconds = status, REFUSAL_TIMEOUTS * config.comm_timeout
@@ -109,14 +111,14 @@ class JoinFailureTracker:
         self._failures = self._failures | {s: (self._failures.get(s, (0, now))[0] + 1, now) for s in slots}
 
     def watch_new_members(self, slots: Iterable[int], step: int) -> None:
-        """Record that these hosts joined at ``step``; losing one in its first steps counts as a
-        failed join.
+        """Record that the hosts with these indices (``slots``) joined at ``step``. If one is lost in its
+        first steps, that counts as a failed join.
         """
         self._joined_at |= dict.fromkeys(slots, step)
 
     def has_just_joined(self, slot: int) -> bool:
-        """Return whether the host in this slot joined so recently that losing it would count as a failed
-        join.
+        """Return whether the host with index ``slot`` joined so recently that losing it would count as a
+        failed join.
         """
         return slot in self._joined_at
 
@@ -135,7 +137,7 @@ class JoinFailureTracker:
     def publish_results(self) -> None:
         """Write the counts of failed joins into the status that the other hosts read.
 
-        A slot that has been refused long enough gets one more try.
+        A host that has failed too often is refused; after a waiting period it is allowed one more attempt.
         """
         expired = time.monotonic() - self._refusal_seconds
         self._status.failed_joins = {

@@ -52,7 +52,8 @@ class ElasticAllReduce(ElasticHandler):
     """All-Reduce of gradients over the live hosts, which therefore hold the same weights.
 
     Attributes:
-        loss_offset: the mean of all processes' losses minus this one's, summed until the caller resets it.
+        loss_offset: the amount to add to this process's summed losses to get the mean over all processes. It
+            accumulates until the caller resets it.
     """
 
     def __init__(self, *args: Any) -> None:
@@ -93,9 +94,10 @@ class ElasticAllReduce(ElasticHandler):
         self._wants_check |= replicas.is_replica_check_due(step)
 
     def average_token_count(self, count: float) -> float:
-        """Return the mean over the live hosts of the tokens in this step. Collective.
+        """Return the mean of ``count``, this step's number of tokens, over the live hosts. Collective.
 
-        It is committed, so that hosts which notice a fault before or during it make the same calls next.
+        If a host fails meanwhile, the remaining hosts retry together, so that their later collectives still
+        match.
         """
 
         def attempt() -> float:
@@ -171,10 +173,10 @@ class ElasticAllReduce(ElasticHandler):
         jobs, buffers = mean.finish(HostScalars(rate, loss, self._wants_check)), self._buffers.list_tensors()
         jobs.append(mean.group.broadcast(buffers, MessageTag.BUFFERS) if buffers else lambda timeout: None)
         *_, first_hosts_buffers = self._membership.wait(jobs)
-        self._warn_if_rates_differ([note.learning_rate for note in mean.notes])
+        self._warn_if_learning_rates_differ([note.learning_rate for note in mean.notes])
         return mean, first_hosts_buffers
 
-    def _warn_if_rates_differ(self, rates: Sequence[float]) -> None:
+    def _warn_if_learning_rates_differ(self, rates: Sequence[float]) -> None:
         if not self._rates_differ and not math.isclose(min(rates), max(rates), rel_tol=1e-5):
             self._rates_differ = True
             logger.warning(
@@ -194,7 +196,8 @@ class ElasticAllReduce(ElasticHandler):
     def find_drifted_processes(self) -> list[int]:
         """Return the ranks on this host whose weights have drifted from the others'. Collective.
 
-        Also schedules a comparison between all hosts for the next step, since each host saves alone.
+        The check stays inside this host, because each host saves checkpoints on its own. A comparison between
+        all hosts is scheduled for the next step.
         """
         self.request_replica_check()
         return super().find_drifted_processes()

@@ -37,9 +37,11 @@ def _split_tensor(tensor: Tensor) -> Iterator[Tensor]:
 
 
 def split_into_chunks(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
-    """Lay tensors out in fixed-size transfer buffers, which are reused in turn, without copying any data.
+    """Split tensors into chunks for sending, and assign the chunks to the fixed-size ``buffers`` in rotation.
+    No data is copied.
 
-    Yields the used bytes of each buffer, and pairs of a tensor slice and its view in that buffer.
+    For each chunk, yields the used part of its buffer and a list of ``(tensor slice, view into the buffer)``
+    pairs.
     """
     chunk: Chunk = []
     number = end = 0

@@ -13,11 +13,11 @@ class ElasticConfig:
     timeouts.
 
     Attributes:
-        lighthouse: ``HOST[:PORT]``.
-        slot: this host's share of the data, from 0.
+        lighthouse: the coordinator's address, ``HOST[:PORT]``.
+        slot: this host's index, from 0, which selects its share of the data.
         slots: the number of hosts when none is missing.
         comm_timeout: seconds after which a silent host is dropped.
-        join_timeout: seconds to wait for a majority, or for a host that compiles.
+        join_timeout: seconds to wait for a majority of the hosts to join, or for a host that is compiling.
     """
 
     lighthouse: str

@@ -70,8 +70,11 @@ def hash_sampled_rows(dataset: Any) -> dict[str, str]:
     """Return ``{label: hash}`` of the token ids in sampled dataset rows, to check that hosts have the same
     data; empty without an ``input_ids`` column.
 
-    Slots overlap if hosts shuffle or split the data differently. Other columns may hold local paths, and
-    transforms and other kinds of dataset may be random, so those are not compared.
+    Each host trains on its own share of the rows, so hosts that shuffle or split the dataset differently
+    would train on some rows twice.
+
+    Only stored token ids are compared: other columns may hold local paths, and transforms and other kinds of
+    dataset may be random.
     """
     if not hasattr(dataset, "with_format") or "input_ids" not in dataset.column_names:
         return {}

@@ -48,7 +48,7 @@ class ElasticGossip(ElasticHandler):
         self._due = True
 
     def _begin_step(self, step: int) -> None:
-        self._check_weights_finite(step)  # before this host can become a donor
+        self._check_params_finite(step)  # before this host can become a donor
         super()._begin_step(step)
         # Survivors may be a few steps apart. Those behind catch up alone.
         if step > self._membership.formed_at:
@@ -62,12 +62,12 @@ class ElasticGossip(ElasticHandler):
                     group.run(partial(_exchange_weights, group, round, own, CudaStaging(own))),
                 )
 
-    def _check_weights_finite(self, step: int) -> None:
+    def _check_params_finite(self, step: int) -> None:
         """Leave the run and raise if this host's weights are not finite, so that NaN does not spread.
 
-        Joining again replaces the weights and the optimizer state.
+        If the host joins again, it receives another host's weights and optimizer state.
         """
-        if _are_weights_finite(list(self._params.values())):
+        if _are_params_finite(list(self._params.values())):
             self._steps_since_recovery += 1
             return
         self._membership.leave_and_invalidate_state()
@@ -91,11 +91,11 @@ class ElasticGossip(ElasticHandler):
 
     def _prepare_optimizer_step(self) -> None:
         due, self._due = self._due, False
-        if due and self._run_on_first_process(self._mix_in_neighbour_weights):
+        if due and self._run_on_first_process(self._average_params_with_neighbours):
             self._host.broadcast_(list(self._params.values()))
 
     @torch.no_grad()
-    def _mix_in_neighbour_weights(self) -> bool:
+    def _average_params_with_neighbours(self) -> bool:
         """Wait for the neighbours' weights and mix them into this host's; return whether the weights changed.
 
         If the exchange fails, nothing of it is applied.
@@ -108,7 +108,7 @@ class ElasticGossip(ElasticHandler):
         except GroupBroken as error:
             self._membership.regroup(str(error))
             return False
-        for p, part in _unflatten(change, list(self._params.values())):
+        for p, part in _split_into_param_shapes(change, list(self._params.values())):
             p.add_(part)
         return True
 
@@ -116,7 +116,7 @@ class ElasticGossip(ElasticHandler):
         """Give every host the mean of the trained weights and buffers. Collective over the live hosts."""
         if self.joined:
             self._prepare_optimizer_step()
-            self._run_on_first_process(self._average_weights_over_hosts)
+            self._run_on_first_process(self._average_params_over_hosts)
             self._host.broadcast_(self._list_tensors_to_average())
 
     def _list_tensors_to_average(self) -> list[Tensor]:
@@ -134,17 +134,17 @@ class ElasticGossip(ElasticHandler):
 
     def _wait_for_others_to_finish(self) -> None:
         self._membership.wait_for_all_to_finish()  # or an early end could meet the mean of a later evaluation
-        self._average_weights_over_hosts()
+        self._average_params_over_hosts()
         super()._wait_for_others_to_finish()
 
     @torch.no_grad()
-    def _average_weights_over_hosts(self) -> None:
+    def _average_params_over_hosts(self) -> None:
         """Replace the weights by their mean over the hosts whose weights are finite.
 
         One extra element in the reduced vector counts those hosts.
         """
         membership, params = self._membership, self._list_tensors_to_average()
-        if not (finite := _are_weights_finite(list(self._params.values()))):
+        if not (finite := _are_params_finite(list(self._params.values()))):
             logger.warning("The weights of slot %d are not finite; the mean omits them.", self.elastic.slot)
 
         def attempt() -> Tensor:
@@ -160,7 +160,7 @@ class ElasticGossip(ElasticHandler):
             )
             return flat[:-1].div_(float(flat[-1]))
 
-        for p, mean in _unflatten(membership.run_collective_with_retry(attempt), params):
+        for p, mean in _split_into_param_shapes(membership.run_collective_with_retry(attempt), params):
             p.copy_(mean)
 
     @contextmanager
@@ -183,30 +183,36 @@ class ElasticGossip(ElasticHandler):
                 p.detach().copy_(saved)
 
 
-def _exchange_weights(group: Group, round: Round, own: Tensor, staging: CudaStaging) -> Tensor:
-    """Exchange weights with this round's neighbours, and return the update to add to this host's weights.
+def _exchange_weights(group: Group, round: Round, flat_params: Tensor, staging: CudaStaging) -> Tensor:
+    """Exchange model parameters with this gossip round's neighbours, and return the update to add to this
+    host's.
 
-    The update is the sum of ``mixing weight * (neighbour's weights - own)``. Adding differences preserves the
-    mean of all hosts, also in bf16.
+    The update is the sum of ``mixing weight * (neighbour's parameters - own parameters)``. Adding differences
+    preserves the mean of all hosts, also in bf16.
     """
     with staging.on_side_stream():
-        sent, size = staging.to_cpu(own), choose_chunk_size(len(own))
-        received = {peer: staging.empty(len(own), dtype=own.dtype) for peer in round.senders(group.rank)}
+        sent, size = staging.to_cpu(flat_params), choose_chunk_size(len(flat_params))
+        received = {
+            peer: staging.empty(len(flat_params), dtype=flat_params.dtype)
+            for peer in round.senders(group.rank)
+        }
     inbox = [(peer, chunk) for peer, theirs in received.items() for chunk in torch.split(theirs, size)]
     outbox = [(peer, chunk) for peer in round.receivers(group.rank) for chunk in torch.split(sent, size)]
     group.finish(group.post(MessageTag.ROUND, inbox, outbox))
     with staging.on_side_stream():
-        change = torch.zeros_like(own, dtype=torch.float32)
+        change = torch.zeros_like(flat_params, dtype=torch.float32)
         for peer, weight in round.rows[group.rank]:
             if peer in received:  # in chunks, so that the device holds no copy of a neighbour's weights
-                chunks = (torch.split(whole, size) for whole in (change, received[peer], own))
+                chunks = (torch.split(whole, size) for whole in (change, received[peer], flat_params))
                 for total, theirs, ours in zip(*chunks, strict=True):
                     total.add_(staging.to_device(theirs).float().sub_(ours), alpha=weight)
     return change
 
 
-def _are_weights_finite(params: Sequence[Tensor]) -> bool:
-    """Return whether the weights and their squares are finite, so that 1e30 counts as diverged."""
+def _are_params_finite(params: Sequence[Tensor]) -> bool:
+    """Return whether the model's parameters and their squares are finite. Squaring makes huge values such as
+    1e30 fail the check too.
+    """
     norms = [torch.linalg.vector_norm(p.detach(), dtype=torch.float32) for p in params]
     return bool(torch.stack(norms).square().isfinite().all())
 
@@ -215,6 +221,6 @@ def _flatten(params: Sequence[Tensor]) -> Tensor:
     return torch.cat([p.detach().reshape(-1) for p in params]).float()
 
 
-def _unflatten(flat: Tensor, params: Sequence[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+def _split_into_param_shapes(flat: Tensor, params: Sequence[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
     parts = torch.split(flat, [p.numel() for p in params])
     return ((p, part.view_as(p)) for p, part in zip(params, parts, strict=True))

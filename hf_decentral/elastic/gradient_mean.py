@@ -36,13 +36,14 @@ class HostScalars(NamedTuple):
 class GradientAverager:
     """Averages copies of the gradients over one group of hosts, so that the originals survive for a retry.
 
-    Quantization residuals end with the group: after a failed exchange they would count a gradient twice.
+    The quantization residuals (rounding errors carried into the next step) are dropped when the group
+    changes. After a failed exchange they would count part of the retried gradient twice.
 
     Attributes:
-        means: flat, by name; valid when the jobs of :meth:`finish` are done.
-        used: for each of them, whether any host had a gradient.
-        notes: what each host passed to :meth:`finish`.
-        stale: a gradient changed after it was offered, so this attempt is void.
+        means: the averaged gradients as flat tensors by name; valid once the jobs of :meth:`finish` are done.
+        used: for each parameter, whether any host had a gradient for it.
+        notes: the :class:`HostScalars` that each host passed to :meth:`finish`.
+        stale: whether a gradient changed after it was submitted, so that this attempt's result is invalid.
     """
 
     def __init__(self, group: Group, params: Mapping[str, Tensor], averaging: str, fuse: bool) -> None:
@@ -75,7 +76,7 @@ class GradientAverager:
         order = {name: index for index, name in enumerate(shapes)}
         self._chunks.sort(key=lambda chunk: max(order[name] for name in chunk[0]))
 
-    def _plan_unquantized_chunks(self, flat: Tensor, sizes: list[int], wire: torch.dtype) -> None:
+    def _plan_unquantized_chunks(self, flat: Tensor, sizes: list[int], wire_dtype: torch.dtype) -> None:
         names, ends, size = (
             list(self.means),
             list(accumulate(sizes)),
@@ -84,7 +85,10 @@ class GradientAverager:
         for start in range(0, len(flat), size):
             inside = names[bisect_left(ends, start + 1) : bisect_left(ends, start + size) + 1]
             self._chunks.append(
-                (inside, partial(yield_mean_exchanges, flat[start : start + size], self.group.size, wire))
+                (
+                    inside,
+                    partial(yield_mean_exchanges, flat[start : start + size], self.group.size, wire_dtype),
+                )
             )
 
     def _reset_pending_gradients(self) -> None:
@@ -125,8 +129,8 @@ class GradientAverager:
         yield from steps
 
     def finish(self, note: HostScalars) -> list[Job]:
-        """Queue the gradients that backward has not queued, send ``note``, and return this step's pending
-        reductions.
+        """Submit the remaining gradients for averaging, send this host's scalars (``note``) to the others,
+        and return the background jobs to wait for.
         """
         for name, p in self._params.items():
             if name not in self._offered:
@@ -141,8 +145,8 @@ class GradientAverager:
         self._reset_pending_gradients()
         return jobs
 
-    def _gather_scalars_and_grad_flags(self, own: Tensor) -> Steps:
-        received = yield Exchange(CollectiveKind.GATHER, own)
+    def _gather_scalars_and_grad_flags(self, local_values: Tensor) -> Steps:
+        received = yield Exchange(CollectiveKind.GATHER, local_values)
         fields = len(HostScalars._fields)
         self.notes = [HostScalars(*row) for row in received[:, :fields].tolist()]
         self.used = received[:, fields:].any(0).tolist()

@@ -81,7 +81,8 @@ def _translate_gloo_errors() -> Iterator[None]:
 def _start_background_job(thread: BackgroundThread, work: Callable[[], Any]) -> Job:
     """Run ``work`` on a background thread, and return a function that waits for its result.
 
-    GroupBroken is kept as text until then, since its traceback would keep buffers alive.
+    If ``work`` raises GroupBroken, only the message is stored for the waiting function to raise, since the
+    traceback would keep large buffers alive.
     """
 
     def attempt() -> tuple[Any, str | None]:
@@ -102,8 +103,8 @@ def _start_background_job(thread: BackgroundThread, work: Callable[[], Any]) -> 
 
 
 class _PendingExchange(NamedTuple):
-    """The pending sends and receives of one phase of a reduction, and the receives posted early for
-    the next.
+    """The pending sends and receives of one phase (scatter or gather) of an All-Reduce, and the receives that
+    were posted early for the next phase.
     """
 
     works: list[Any]
@@ -116,11 +117,11 @@ class Group:
     them.
 
     Gloo sends nothing until the receiver has announced its buffer, which costs half a round trip. Barriers
-    and second hops therefore post their receives ahead of time.
+    and the gather phase of an All-Reduce therefore post their receives ahead of time.
 
     Attributes:
         peers: the other ranks.
-        sent_bytes: by tag, since several threads send.
+        sent_bytes: the bytes sent, counted separately for each message tag since several threads send.
     """
 
     def __init__(self, rank: int, size: int, timeout: float) -> None:
@@ -219,11 +220,10 @@ class Group:
         return self.run(transfer)
 
     def reduce(self, steps: Steps, tag: MessageTag, like: Tensor | None = None) -> Job:
-        """Run the exchanges that the generator ``steps`` yields in the background; return a function that
-        waits for them.
+        """Run an All-Reduce in the background, and return a function that waits for it.
 
-        They are a gather, or a scatter and a gather of equal size. Each stage has its own thread, so that
-        successive reductions overlap.
+        The generator ``steps`` yields its collectives: one gather, or a scatter and then a gather of equal
+        size. Each of the two has its own thread, so that successive reductions overlap.
 
         Args:
             like: a tensor on the device on which the steps compute; None is the CPU.
@@ -267,12 +267,13 @@ class Group:
         """Test the connection to a peer by posting a receive that is never answered; raise GroupBroken if it
         is closed.
 
-        Gloo does not report a closed connection to a receive that is half done.
+        This extra receive is needed because gloo does not fail a partly received message when its connection
+        closes.
         """
         return self.post(MessageTag.UNANSWERED, [(peer, torch.zeros(1))])
 
     def close(self) -> None:
-        """Close the connections. The threads end by themselves."""
+        """Close the gloo connections to the other hosts. The background threads then end by themselves."""
         for peer in self.peers:
             # Gloo's abort() leaves the sockets open, but a receive that times out closes them all.
             with suppress(GroupBroken):

@@ -35,13 +35,15 @@ _PROTOCOL = "6"  # raise it when messages between hosts change, the quantized on
 
 
 class ElasticHandler(SyncHandler):
-    """Synchronizes hosts that come and go. A loop calls ``join``, ``begin_step`` each step, and ``finish``.
+    """Synchronizes hosts in fault-tolerant training, where they may fail or join at any time. A training loop
+    calls ``join`` once, ``begin_step`` before each step, and ``finish`` at the end.
 
-    What is inherited, such as ``gather`` and checkpoints, stays inside the host, whose replicas are equal.
+    Inherited methods, such as ``gather`` and checkpointing, involve only this host's processes, which hold
+    equal weights.
 
     Attributes:
         joined: whether this host takes part in the run now.
-        slots: those that take part, or did so at the end.
+        slots: the indices of the hosts that take part in the run, or did when it ended.
         started_run: whether the last ``join`` found no live run, and so started it.
     """
 
@@ -87,10 +89,11 @@ class ElasticHandler(SyncHandler):
         """Wait for the other hosts, take over their state, and return the step to continue from.
 
         Args:
-            step: the steps that this host's state has behind it.
-            objects: state beside models and optimizers, by name.
-            run: what else must be equal on all hosts, by subject.
-            saved: the step of results on this host's disk; a run at an earlier step is refused.
+            step: the number of steps that this host has already trained.
+            objects: further training state to transfer, such as a scheduler, by name.
+            run: further settings that must be equal on all hosts, by their name in error messages.
+            saved: the step of the checkpoint or model on this host's disk. Joining a run at an earlier step
+                is refused, since it would overwrite them.
         """
         state = self._state = self._state or self._create_training_state(objects, run)
         for optimizer in self.optimizers:
@@ -236,7 +239,7 @@ class ElasticHandler(SyncHandler):
             logger.warning("Finished without the other hosts. %s", str(error).splitlines()[0])
 
     def leave(self) -> None:
-        """Disconnect; the other hosts continue without this one."""
+        """Disconnect this host from the training run; the other hosts continue without this one."""
         self.joined, self._state, self._params, self.save_on_signal = False, None, {}, None
         while self._hooks:
             self._hooks.pop().remove()
@@ -252,8 +255,8 @@ class ElasticHandler(SyncHandler):
         super().reset()
 
     def read_counters(self) -> TrafficCounters:
-        """Return this host's bytes sent and seconds waited, and DDP's traffic factor for the same number of
-        workers.
+        """Return this host's bytes sent and seconds waited, and for comparison what DDP would send per byte
+        of gradients with as many workers.
         """
         share = (
             compute_ring_traffic_factor(len(self.slots) * self.config.workers) if len(self.slots) > 1 else 0.0

@@ -55,14 +55,14 @@ class Membership:
     """Keeps this host in a working group of hosts, and forms a new group when hosts fail or join.
 
     Args:
-        run: what must be equal on all hosts, by subject.
-        tally: gets the link's rate, the faults and the speeds of the other hosts.
-        model_bytes: of the trained parameters.
+        run: the settings that must be equal on all hosts, by their name in error messages.
+        tally: the statistics in which the bandwidth, host failures and other hosts' speeds are recorded.
+        model_bytes: the size of the trained parameters in bytes.
 
     Attributes:
-        group: the present one.
-        slots: those of its members.
-        formed_at: the highest step of a member when it was formed.
+        group: the current process group of live hosts.
+        slots: the host indices of the group's members.
+        formed_at: the highest training step of any member when the group was formed.
         patience: seconds to wait for a new group.
         ending: whether this host has taken its last step.
     """
@@ -135,7 +135,9 @@ class Membership:
             self.reset_stall_deadline()
 
     def reset_stall_deadline(self) -> None:
-        """Keep the others from dropping this host for another ``comm_timeout``."""
+        """Signal that this host is making progress, so that the others wait another ``comm_timeout`` before
+        dropping it as stalled.
+        """
         self._monitor.active_at = time.monotonic()
 
     def wait(self, jobs: Iterable[Job]) -> list[Any]:
@@ -154,7 +156,7 @@ class Membership:
             with suppress(FutureTimeout):
                 return job(_POLL_SECONDS)
             if not self.ending and time.monotonic() - self._waiting_since > _SILENT_SECONDS:
-                _exit_if_signalled()
+                _raise_if_sigterm_received()
             if self.ending and len(self.find_hosts_at_later_step()) >= self.config.majority:
                 raise EndedEarly
             if self._has_member_left():
@@ -195,7 +197,7 @@ class Membership:
             commit = self._make_next_commit_id(self.status.step, self.status.committed)
             try:
                 result = attempt()
-                self._commit_collective(commit)
+                self._confirm_collective_on_all_hosts(commit)
                 return result
             except GroupBroken as error:
                 cause = str(error)
@@ -206,10 +208,11 @@ class Membership:
     def _make_next_commit_id(self, step: int, last: Commit) -> Commit:
         return [step, last[1] + 1 if last else 0, self.status.group]
 
-    def _commit_collective(self, commit: Commit) -> None:
-        """Mark a collective as committed, after a barrier confirms that all hosts hold its result.
+    def _confirm_collective_on_all_hosts(self, commit: Commit) -> None:
+        """Record a collective as complete on all hosts (committed), after a barrier confirms that all hold
+        its result.
 
-        A host for which the barrier fails can therefore still apply the result.
+        If the barrier fails on only some hosts, they already have the result and can still apply it.
         """
         self.status.prepared = commit
         self.wait([self.group.run(partial(self.group.barrier, MessageTag.BARRIER))])
@@ -253,7 +256,7 @@ class Membership:
         """Leave the run with a LaunchError if this host has just joined and exchanges have kept failing
         since.
 
-        It leaves before the other hosts give up.
+        The new host is the likely cause, so it gives up before the other hosts do.
         """
         if self._attempts + 1 >= _NEWCOMER_ATTEMPTS and self._monitor.joins.has_just_joined(self.config.slot):
             self.leave_and_invalidate_state()
@@ -267,7 +270,7 @@ class Membership:
 
     def _record_failed_join(self, plan: GroupPlan, cause: str) -> None:
         slots = [host.slot for host in plan.joiners]
-        logger.warning("Step %d: %s could not join (%s).", plan.step, _format_slots(slots), cause)
+        logger.warning("Step %d: %s could not join (%s).", plan.step, _format_host_indices(slots), cause)
         if self.config.slot not in slots:
             self._monitor.joins.count_failed_join(slots)
 
@@ -277,7 +280,7 @@ class Membership:
             with suppress(Empty):
                 answer = self._monitor.answers.get(timeout=_SIGNAL_SECONDS)
                 break
-            _exit_if_signalled()
+            _raise_if_sigterm_received()
             if (waited := time.monotonic() - began) > self.patience:
                 raise self._make_no_majority_error()
             if waited > report_at:
@@ -309,7 +312,7 @@ class Membership:
         self._measure_or_reuse_link_speed(plan)
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
-        self._commit_collective(self._make_next_commit_id(plan.step, plan.committed))
+        self._confirm_collective_on_all_hosts(self._make_next_commit_id(plan.step, plan.committed))
         if plan.committed:
             self._monitor.joins.watch_new_members((host.slot for host in plan.joiners), plan.step)
         self.formed_at = plan.step
@@ -332,13 +335,13 @@ class Membership:
         self.status.link = self.status.link or plan.donor.link
         self._tally.link = Link(*self.status.link) if len(self.status.link) == len(Link._fields) else None
 
-    def _transfer_state(self, plan: GroupPlan, me: HostStatus) -> None:
+    def _transfer_state(self, plan: GroupPlan, own_status: HostStatus) -> None:
         began = self._waiting_since = time.monotonic()
         channel = transfer.GroupChannel(self.group, self._wait_for_transfer_job, self.config.comm_timeout)
         try:
-            if me is plan.donor:
+            if own_status is plan.donor:
                 self._send_state(plan)
-            elif me in plan.joiners:
+            elif own_status in plan.joiners:
                 self._receive_state(plan, channel)
             else:
                 channel.wait_for_transfer_end(plan.members.index(plan.donor))
@@ -347,7 +350,7 @@ class Membership:
 
     def _wait_for_transfer_job(self, job: Job) -> None:
         if time.monotonic() - self._waiting_since > _SILENT_SECONDS:
-            _exit_if_signalled()  # each wait may be too short for _wait_for_job to look
+            _raise_if_sigterm_received()  # each wait may be too short for _wait_for_job to look
         self._wait_for_job(job)
 
     def _send_state(self, plan: GroupPlan) -> None:
@@ -356,7 +359,7 @@ class Membership:
         channel = transfer.GroupChannel(
             self.group, self._wait_for_transfer_job, self.config.comm_timeout, idle_ranks
         )
-        slots = _format_slots(host.slot for host in plan.joiners)
+        slots = _format_host_indices(host.slot for host in plan.joiners)
         logger.info("Sending the state of step %d to %s.", plan.donor.step, slots, extra={"event": "sending"})
         try:
             transfer.send_state(channel, ranks, self._state)
@@ -383,9 +386,9 @@ class Membership:
         before, self.slots = self.slots, [host.slot for host in plan.members]
         news = []
         if left := set(before) - set(self.slots):
-            news.append(f"lost {_format_slots(left)}")
+            news.append(f"lost {_format_host_indices(left)}")
         if plan.joiners:
-            joined = _format_slots(host.slot for host in plan.joiners)
+            joined = _format_host_indices(host.slot for host in plan.joiners)
             news.append(f"{joined} joined with the state of slot {plan.donor.slot}")
         if plan.committed and (faults := self._tally.faults) is not None:  # not when the run begins
             faults.lost_hosts += len(left)
@@ -397,9 +400,9 @@ class Membership:
             "Step %d: %s. Training with %s after a pause of %.1f s.%s",
             self.status.step,
             "; ".join(news) or f"reconnected ({cause or 'at the request of another host'})",
-            _format_slots(self.slots),
+            _format_host_indices(self.slots),
             seconds,
-            f" The data of {_format_slots(missing)} goes unread." if missing else "",
+            f" The data of {_format_host_indices(missing)} goes unread." if missing else "",
             extra={"event": "group"},
         )
 
@@ -407,7 +410,7 @@ class Membership:
         config, slots = self.config, [host.slot for host in self._monitor.hosts]
         if not slots:
             return f"the lighthouse at {config.lighthouse} does not answer"
-        seen = f"the lighthouse sees {_format_slots(slots)}"
+        seen = f"the lighthouse sees {_format_host_indices(slots)}"
         started = any(host.committed for host in self._monitor.hosts)
         if not started and config.majority <= len(set(slots)) < config.slots:
             return f"{seen}; training starts without the rest after {config.comm_timeout:g} s"
@@ -434,17 +437,19 @@ class Membership:
         )
 
     def close(self) -> None:
-        """Leave the run."""
+        """Disconnect this host from the other hosts and from the lighthouse server."""
         self._monitor.close()
         self.group.close()
 
 
-def _exit_if_signalled() -> None:
-    """Raise Preempted if a stop signal was deferred to the end of the step, which may never come."""
+def _raise_if_sigterm_received() -> None:
+    """Raise Preempted if SIGTERM has arrived. The signal is normally handled at the end of the step, which a
+    host that waits for others may never reach.
+    """
     if number := getattr(signal.getsignal(signal.SIGTERM), "received", 0):
         raise Preempted(128 + number)
 
 
-def _format_slots(slots: Iterable[int]) -> str:
+def _format_host_indices(slots: Iterable[int]) -> str:
     numbers = sorted(slots)
     return f"slot{'s' * (len(numbers) != 1)} {', '.join(map(str, numbers))}"

@@ -28,12 +28,12 @@ class QuorumMonitor:
     hosts'.
 
     Attributes:
-        status: published with every quorum.
-        hosts: those of the run in the last quorum; empty while the lighthouse does not answer.
-        last_seen: the last ``hosts`` that were not empty.
+        status: this host's status, published in every poll of the server.
+        hosts: the statuses of the run's hosts from the last poll; empty while the server does not answer.
+        last_seen: the most recent non-empty value of ``hosts``.
         answers: the replies to :meth:`request_new_group`: a group plan, a refusal, or None if the run has
             left this host behind.
-        active_at: when the training thread last stepped or waited.
+        active_at: the time at which the training thread last stepped or waited.
         joins: the failed joins that this host has seen.
     """
 

@@ -58,8 +58,8 @@ class GroupPlan:
 
     @property
     def name(self) -> str:
-        """A unique id of the group, built from its members' request ids. torchft's quorum ids restart with
-        its server.
+        """A unique id of the group, built from its members' request ids. torchft's own quorum ids would
+        repeat after its server restarts.
         """
         return "".join(host.request for host in self.members[:4])
 
@@ -90,8 +90,8 @@ def parse_statuses(messages: Iterable[Any]) -> list[HostStatus]:
 
 
 def admit_hosts(hosts: Sequence[HostStatus]) -> tuple[list[HostStatus], dict[str, DecentralizedError]]:
-    """Decide which hosts may take part; return those, sorted by slot, and an error for each refused host by
-    name.
+    """Decide which hosts may take part in the run. Return the admitted hosts sorted by index (slot), and an
+    error for each refused host by name.
     """
     oldest_first = sorted(hosts, key=lambda host: host.name)
     ranked = sorted(
@@ -104,8 +104,10 @@ def admit_hosts(hosts: Sequence[HostStatus]) -> tuple[list[HostStatus], dict[str
     for host in ranked:
         if host.run != ranked[0].run:
             refused[host.name] = _make_mismatch_error(host, ranked[0])
-        elif _would_lose_progress(host, ranked[0]):
-            refused[host.name] = _make_overwrite_error(host, f"the live run is at step {ranked[0].step}")
+        elif _would_overwrite_later_checkpoint(host, ranked[0]):
+            refused[host.name] = _make_checkpoint_overwrite_error(
+                host, f"the live run is at step {ranked[0].step}"
+            )
         elif not host.committed and get_failed_join_count(host, hosts) >= MAX_FAILED_JOINS:
             refused[host.name] = _make_repeated_join_failure_error(host)
         elif admitted.setdefault(host.slot, host) is not host:
@@ -122,8 +124,8 @@ def admit_hosts(hosts: Sequence[HostStatus]) -> tuple[list[HostStatus], dict[str
 
 
 def get_failed_join_count(host: HostStatus, hosts: Sequence[HostStatus]) -> int:
-    """Return how often ``host`` has failed to join: the highest count that any host of its run has for its
-    slot.
+    """Return how often ``host`` has failed to join. Each host of the run keeps its own count, and the highest
+    is used.
     """
     return max(other.failed_joins.get(str(host.slot), 0) for other in hosts if other.run == host.run)
 
@@ -179,7 +181,7 @@ def _make_unreachable_error(host: HostStatus, source: HostStatus, target: HostSt
     )
 
 
-def is_connected(host: HostStatus, others: Iterable[HostStatus]) -> bool:
+def is_connected_to_all(host: HostStatus, others: Iterable[HostStatus]) -> bool:
     """Return whether connections between a host and each other one have succeeded in both directions."""
     return all(
         other is host or other.reached.get(host.store) == host.reached.get(other.store) == ""
@@ -190,7 +192,9 @@ def is_connected(host: HostStatus, others: Iterable[HostStatus]) -> bool:
 def list_hosts_ready_to_join(hosts: Sequence[HostStatus]) -> list[HostStatus]:
     """Return the hosts that wait to join and have passed the connection tests with all current members."""
     members = [host for host in hosts if host.committed]
-    return [host for host in hosts if host.request and not host.committed and is_connected(host, members)]
+    return [
+        host for host in hosts if host.request and not host.committed and is_connected_to_all(host, members)
+    ]
 
 
 def _make_mismatch_error(host: HostStatus, reference: HostStatus) -> MismatchError:
@@ -202,9 +206,9 @@ def _make_mismatch_error(host: HostStatus, reference: HostStatus) -> MismatchErr
     )
 
 
-def _would_lose_progress(host: HostStatus, live: HostStatus) -> bool:
-    """Return whether a joining host has an unloaded checkpoint ahead of the live run, which would overwrite
-    it.
+def _would_overwrite_later_checkpoint(host: HostStatus, live: HostStatus) -> bool:
+    """Return whether joining would overwrite a host's checkpoint: one that it has not loaded, and that is
+    from a later step than the live run.
     """
     reach = live.step + live.slots  # gossiping hosts may be that many steps apart
     return bool(live.committed) and not host.committed and host.saved > max(host.step, reach)
@@ -217,10 +221,10 @@ def find_overwrite_error(plan: GroupPlan) -> CheckpointError | None:
     ahead = max(plan.members, key=lambda host: host.saved)
     if plan.committed or ahead.saved <= plan.step:
         return None
-    return _make_overwrite_error(ahead, f"the run would start at step {plan.step}")
+    return _make_checkpoint_overwrite_error(ahead, f"the run would start at step {plan.step}")
 
 
-def _make_overwrite_error(host: HostStatus, position: str) -> CheckpointError:
+def _make_checkpoint_overwrite_error(host: HostStatus, position: str) -> CheckpointError:
     return CheckpointError(
         f"{position}, but slot {host.slot} has a later checkpoint or a model in its output_dir",
         "a restart does not replace them",
@@ -235,7 +239,7 @@ def has_latest_commit(host: HostStatus, hosts: Sequence[HostStatus]) -> bool:
 
 
 def has_majority(hosts: Sequence[HostStatus]) -> bool:
-    """Return whether admitted hosts fill more than half of the slots."""
+    """Return whether more than half of the run's expected hosts are present and admitted."""
     return bool(hosts) and 2 * len(hosts) > hosts[0].slots
 
 
@@ -254,7 +258,7 @@ def plan_next_group(hosts: Sequence[HostStatus]) -> GroupPlan | None:
         return None
     if not latest:  # the start, from the newest checkpoint that any host has loaded
         whole = [host for host in waiting if not host.mixed]
-        tested = all(is_connected(host, waiting) for host in waiting)
+        tested = all(is_connected_to_all(host, waiting) for host in waiting)
         if not whole or not tested or (len(waiting) < hosts[0].slots and not overdue):
             return None
         current = [max(whole, key=lambda host: host.step)]
@@ -269,15 +273,17 @@ def plan_next_group(hosts: Sequence[HostStatus]) -> GroupPlan | None:
     )
 
 
-def _choose_joiners(waiting: Sequence[HostStatus], current: list[HostStatus]) -> list[HostStatus]:
-    """Return the waiting hosts that join the next group; after failed joins as few as possible, to isolate
-    the faulty one.
+def _choose_joiners(
+    waiting_hosts: Sequence[HostStatus], current_members: list[HostStatus]
+) -> list[HostStatus]:
+    """Return the waiting hosts that may join the next group. After failed joins, admit as few at a time as
+    possible, to find out which host is faulty.
     """
     joiners: list[HostStatus] = []
-    newcomers = [host for host in waiting if host not in current and not host.committed]
-    for host in sorted(newcomers, key=lambda host: get_failed_join_count(host, waiting)):
-        if get_failed_join_count(host, waiting) and joiners and has_majority(current + joiners):
+    newcomers = [host for host in waiting_hosts if host not in current_members and not host.committed]
+    for host in sorted(newcomers, key=lambda host: get_failed_join_count(host, waiting_hosts)):
+        if get_failed_join_count(host, waiting_hosts) and joiners and has_majority(current_members + joiners):
             break
-        if is_connected(host, current + joiners):
+        if is_connected_to_all(host, current_members + joiners):
             joiners.append(host)
     return joiners

@@ -44,8 +44,9 @@ class TrainingState:
     A state is received in place, since a second copy may not fit in memory.
 
     Attributes:
-        received: whether :meth:`load` has completed since :meth:`joining` began.
-        mixed: whether a transfer has replaced only a part. Only a complete one clears this.
+        received: whether another host's state was fully loaded during the current or last join.
+        mixed: whether an interrupted transfer has left a mix of old and received values. Only a complete
+            transfer clears it.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], objects: Mapping[str, Any]) -> None:
@@ -99,8 +100,8 @@ class TrainingState:
         """Prepare the state for sending: return its serialized structure without tensor data, and the
         tensors.
 
-        The tensors come as one list for each optimizer or object, then one of the weights marked in
-        ``needed``.
+        The tensors are grouped in lists: one for each optimizer or other object, and a last one with the
+        model weights that ``needed`` selects.
         """
         if self.mixed:
             _raise_partial_state_error()
@@ -127,7 +128,7 @@ class TrainingState:
         for name, held in self._objects.items():
             tensors: list[Tensor] = []
             with _reraise_as_mismatch_error():
-                state = _allocate_tensors(states[name], tensors, held)
+                state = _allocate_placeholder_tensors(states[name], tensors, held)
             fill(tensors, total)
             with _reraise_as_mismatch_error():
                 if isinstance(held, Optimizer):
@@ -137,12 +138,12 @@ class TrainingState:
         fill([own[name] for name in weights], total)
         self.mixed, self.received = False, True
 
-    def _check_received_shapes(self, weights: Any, states: Any, own: Mapping[str, Tensor]) -> int:
+    def _check_received_shapes(self, weights: Any, states: Any, local_weights: Mapping[str, Tensor]) -> int:
         """Check that received weight and optimizer shapes match this host's; return the total bytes of their
         tensors.
         """
         for name, weight in weights.items():
-            if (weight.shape, weight.dtype) != (own[name].shape, own[name].dtype):
+            if (weight.shape, weight.dtype) != (local_weights[name].shape, local_weights[name].dtype):
                 raise make_state_mismatch_error(f"{name!r} is {list(weight.shape)} of {weight.dtype}")
         if list(states) != list(self._objects):
             raise make_state_mismatch_error(f"it consists of {list(states)}")
@@ -158,8 +159,10 @@ class TrainingState:
 
     @contextmanager
     def joining(self) -> Iterator[None]:
-        """Guard a ``with`` block that joins a run: if it fails after changing the training state,
-        ``state_dict()`` of the models and optimizers raises from then on.
+        """Return a context for joining a run that keeps a half-received state from being saved.
+
+        If the block fails after changing the training state, ``state_dict()`` of the models and optimizers
+        raises from then on.
         """
         while self._guards:
             self._guards.pop().remove()
@@ -215,7 +218,7 @@ def _replace_tensors_with_placeholders(state: Any, tensors: list[Tensor]) -> Any
     return _map_nested(state, Tensor, take)
 
 
-def _allocate_tensors(state: Any, tensors: list[Tensor], held: Any) -> Any:
+def _allocate_placeholder_tensors(state: Any, tensors: list[Tensor], owner: Any) -> Any:
     """Return a copy of a received state dict with each placeholder replaced by an empty tensor; append those
     to ``tensors``.
     """
@@ -231,9 +234,9 @@ def _allocate_tensors(state: Any, tensors: list[Tensor], held: Any) -> Any:
 
         return _map_nested(part, _TensorPlaceholder, make)
 
-    if not isinstance(held, Optimizer):
+    if not isinstance(owner, Optimizer):
         return allocate(state, None)
-    params = get_params(held)
+    params = get_params(owner)
     return {
         key: {k: allocate(moments, params[k]) for k, moments in part.items()}
         if key == "state"
@@ -255,11 +258,11 @@ def _check_moment_shapes(optimizer: Optimizer, state: dict[str, Any]) -> None:
                 raise make_state_mismatch_error(f"{name} of parameter {index} is {list(moments[name].shape)}")
 
 
-def _uses_stock_load_state_dict(held: Any) -> bool:
+def _uses_stock_load_state_dict(owner: Any) -> bool:
     """Return whether an object is an optimizer with torch's own ``load_state_dict``, which ignores its old
     state.
     """
-    return isinstance(held, Optimizer) and type(held).load_state_dict is Optimizer.load_state_dict
+    return isinstance(owner, Optimizer) and type(owner).load_state_dict is Optimizer.load_state_dict
 
 
 def _load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:

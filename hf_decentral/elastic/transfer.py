@@ -27,7 +27,7 @@ _WINDOW = 16  # messages in flight; 16 MB fill 1 Gbit/s at a round trip of 130 m
 _REPORT_SECONDS = 5.0
 
 
-class Channel(Protocol):
+class TensorChannel(Protocol):
     """The interface for ordered point-to-point sends and receives of contiguous CPU tensors between ranks."""
 
     def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
@@ -44,9 +44,9 @@ class GroupChannel:
     only wait.
 
     Args:
-        wait: waits for a job of the group.
-        timeout: the group's deadline.
-        idle_ranks: on the donor, the ranks that neither send nor receive the state.
+        wait: a function that waits for one of the group's background jobs.
+        timeout: the longest wait for a message, in seconds.
+        idle_ranks: the ranks that neither send nor receive the state; given only on the sending host.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ def _make_int_tensor(value: int) -> Tensor:
 class _InFlightLimiter:
     """Keeps a limited number of messages in flight."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: TensorChannel) -> None:
         self._channel = channel
         self._posted: deque[list[Any]] = deque()
 
@@ -112,7 +112,7 @@ class _InFlightLimiter:
 
 
 @torch.no_grad()
-def send_state(channel: Channel, ranks: Sequence[int], state: TrainingState) -> None:
+def send_state(channel: TensorChannel, ranks: Sequence[int], state: TrainingState) -> None:
     """Send the training state to ``ranks``, skipping weights that they all have already, such as a frozen
     base model.
     """
@@ -137,9 +137,9 @@ def send_state(channel: Channel, ranks: Sequence[int], state: TrainingState) -> 
 
 
 @torch.no_grad()
-def receive_state(channel: Channel, donor: int, state: TrainingState) -> None:
-    """Replace the training state by that of rank ``donor``. If that fails half way, ``state.mixed`` stays
-    set.
+def receive_state(channel: TensorChannel, donor: int, state: TrainingState) -> None:
+    """Receive the training state from rank ``donor``, and load it in place. If the transfer fails half way,
+    ``state.mixed`` stays True to mark the state as inconsistent.
     """
     window, header = _InFlightLimiter(channel), _make_int_tensor(0)
     for own in state.hash_weights():
@@ -157,9 +157,9 @@ def receive_state(channel: Channel, donor: int, state: TrainingState) -> None:
 
 
 class _ChunkReceiver:
-    """Writes arriving chunks into tensors, and logs the progress."""
+    """Receives another host's training state in chunks, writes them into tensors, and logs the progress."""
 
-    def __init__(self, channel: Channel, donor: int, buffers: Tensor) -> None:
+    def __init__(self, channel: TensorChannel, donor: int, buffers: Tensor) -> None:
         self._channel, self._donor, self._buffers = channel, donor, buffers
         self._bytes, self._reported_at = 0, time.monotonic()
 

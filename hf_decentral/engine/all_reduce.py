@@ -51,7 +51,7 @@ MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, 
 def suggest_bucket_mb(model: nn.Module) -> float:
     """Return a ``bucket_cap_mb`` for DDP that lets quantized gradients be sent early in the backward pass.
 
-    It changes when a chunk is sent, never the result.
+    The bucket size affects only how early gradients are sent, not their averaged values.
     """
     return choose_chunk_size(_count_trainable_elements(model)) / 2**20  # a quarter of a chunk in float32
 
@@ -98,7 +98,7 @@ class QuantizedAllReduce:
     ) -> None:
         self._bits = get_bits_per_element(code)
         layout = ShardLayout.from_mesh(mesh)
-        _check_hosts(hosts, len(layout.workers))
+        _check_one_host_per_worker(hosts, len(layout.workers))
         self._shard_group = next(worker for worker in layout.workers if dist.get_rank() in worker)
         self._pipeline = CollectivePipeline.open(layout, hosts, timeout)
         self._closed = False
@@ -210,7 +210,7 @@ class QuantizedAllReduce:
         reduced = {name: p for name, p in named if p.requires_grad and name not in model.parameters_to_ignore}
         like = next(iter(reduced.values()), named[0][1])
         self._pipeline.connect(like)
-        self._build_reduction("", {name: self._shapes[name] for name in reduced}, like.device)
+        self._build_gradient_reduction("", {name: self._shapes[name] for name in reduced}, like.device)
 
     def compile(self) -> bool:
         """Compile the quantizers of the attached DDP model, even if the model is too small for automatic
@@ -249,7 +249,9 @@ class QuantizedAllReduce:
             self._pipeline.close()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Pickle this object as a closed one: DDP pickles its hooks, but a copied DDP does not use them."""
+        """Return the pickled state of a closed, unusable copy of this object. Copying a DDP model pickles its
+        communication hooks, but the copy never calls them.
+        """
         return {"_closed": True}
 
     def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:
@@ -287,7 +289,7 @@ class QuantizedAllReduce:
         self._reductions[""].end_step(self._reductions[""].checksum)
         if self._gradients.keys() != self._reductions[""].sizes.keys():
             # Parameters were frozen or unfrozen between wrapping and attaching. Averaging twice does no harm.
-            self._build_reduction(
+            self._build_gradient_reduction(
                 "", {n: s for n, s in self._shapes.items() if n in self._gradients}, like.device
             )
             for chunk in self._reductions[""].chunks:
@@ -295,10 +297,11 @@ class QuantizedAllReduce:
             self._finish_ddp_backward(like)
 
     def _reduce_fsdp_gradients(self, module: str, buffer: Tensor) -> None:
-        """Average one module's gradient shards; FSDP2 calls this after summing them inside the worker.
+        """Average one module's gradient shards over the workers (model replicas); FSDP2 calls this after
+        summing them inside the worker.
 
-        FSDP2 then divides, casts and accumulates the buffer. So on CPUs backward waits for the other workers
-        after each module; on GPUs only the calling stream waits.
+        FSDP2 uses ``buffer`` right afterwards (to divide, cast and accumulate it), so this call must wait for
+        the other workers. On GPUs only the calling stream waits.
         """
         self._check_not_closed()
         if buffer.is_cuda:  # FSDP2 frees it after casting, on a stream that does not wait for the reduction
@@ -322,7 +325,7 @@ class QuantizedAllReduce:
                 "accumulate with set_requires_gradient_sync(False) instead",
             )
         if module not in self._reductions or self._reductions[module].sizes != sizes:
-            self._build_reduction(module, shapes, buffer.device)
+            self._build_gradient_reduction(module, shapes, buffer.device)
         reduction, gradients = self._reductions[module], self._add_unsent_gradients(gradients)
         for chunk in reduction.chunks:
             self._pipeline.submit(reduction.steps(chunk, gradients), buffer)
@@ -341,7 +344,7 @@ class QuantizedAllReduce:
             for reduction in self._reductions.values():
                 reduction.end_step(checksums)
 
-    def _build_reduction(self, module: str, shapes: Shapes, device: torch.device) -> None:
+    def _build_gradient_reduction(self, module: str, shapes: Shapes, device: torch.device) -> None:
         """Create the :class:`Reduction` that averages a module's gradients of the given shapes, replacing any
         earlier one. The quantization residuals of parameters that it leaves out are kept for later.
         """
@@ -358,8 +361,8 @@ class QuantizedAllReduce:
         self._reductions[module] = reduction
 
     def _add_unsent_gradients(self, gradients: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Add to each gradient, in place, what earlier backward passes left unsent for its parameter: a
-        stored quantization residual, or gradients accumulated without All-Reduce.
+        """Add to each gradient, in place, the amount that earlier backward passes have not sent yet. That is
+        a stored quantization residual (rounding error), or gradients accumulated without All-Reduce.
         """
         for kept in (self._stored_residuals, self._accumulated):
             for name in gradients.keys() & kept.keys():
@@ -375,7 +378,7 @@ class QuantizedAllReduce:
             )
 
 
-def _check_hosts(hosts: object, workers: int) -> None:
+def _check_one_host_per_worker(hosts: object, workers: int) -> None:
     if hosts is None:
         return
     if isinstance(hosts, str) or not isinstance(hosts, Collection) or len(hosts) != workers:

@@ -116,9 +116,9 @@ def replan(
 ) -> Gossip:
     """Switch a decentralized optimizer to another topology from the next step on. Collective.
 
-    The exchange in flight is applied, unless it is delayed by several steps; then it is dropped. Every worker
-    then gets the mean parameters, from which the averaging method creates new state. Moments, order, delay,
-    bucket size and the step count are kept: the first round is that of step ``gossip(optimizer).step``.
+    A pending exchange with the neighbours is applied first, or dropped if it is delayed by several steps.
+    Every worker then gets the mean parameters, from which the averaging method creates new state.
+    Moments, step count, ``order``, ``delay`` and ``bucket_mb`` are kept; rounds follow the step count.
 
     Args:
         optimizer: a decentralized optimizer or its handle; all workers must be between the same two steps.
@@ -149,20 +149,20 @@ def replan(
     # Workers that are about to load a checkpoint may be at different steps.
     now: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
     plan = build_on_all_ranks(transport, build, lambda plan: plan.rows + now)
-    _prepare_topology(transport, plan.topology)
+    _create_groups_for_topology(transport, plan.topology)
     handle.average_parameters() if average else handle.discard()
     with torch.inference_mode(False), torch.no_grad():
         handle.set_plan(plan)
     return handle
 
 
-def _check_same_rule_patterns(plan: Plan, old: Plan) -> None:
-    """Check that a new gossip plan applies its per-parameter averaging rules to the same name patterns as the
-    old plan, since the parameters are already assigned to those rules.
+def _check_same_rule_patterns(plan: Plan, old_plan: Plan) -> None:
+    """Check that new gossip settings select parameters by the same name patterns (such as ``*.bias``) as the
+    old ones. Each pattern has its own averaging method, and the parameters are already grouped by them.
     """
-    if [rule.tag for rule in plan.rules] != [rule.tag for rule in old.rules]:
+    if [rule.tag for rule in plan.rules] != [rule.tag for rule in old_plan.rules]:
         raise SettingsError(
-            f"averaging={plan.averaging!r} was given in the place of {old.averaging!r}",
+            f"averaging={plan.averaging!r} was given in the place of {old_plan.averaging!r}",
             "expected the same patterns in the same order, with 'own' for the same of them",
             "write the rules after the new method, or make a new optimizer",
         )
@@ -192,7 +192,7 @@ def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None
         )
 
 
-def _prepare_topology(transport: Transport, topology: Topology) -> None:
+def _create_groups_for_topology(transport: Transport, topology: Topology) -> None:
     if isinstance(transport, Processes):
         track_groups(partial(transport.prepare, topology), transport)
     else:
@@ -295,7 +295,7 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
     """Prepare the workers for gossip: open the topology's process groups, stop older optimizers from
     exchanging the same parameters, and broadcast worker 0's weights.
     """
-    _prepare_topology(handle.transport, handle.topology)
+    _create_groups_for_topology(handle.transport, handle.topology)
     optimizer = handle.optimizer
     params = get_params(optimizer)
     own = {id(p) for p in params}

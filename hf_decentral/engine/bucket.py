@@ -32,8 +32,8 @@ class BucketTransfer:
     Args:
         exchange: the generator, not yet started.
         x: the values to average, ``[local workers, elements]``; only read until :meth:`result`.
-        step: the step whose round this is.
-        index: the bucket's index.
+        step: the optimizer step that this exchange belongs to.
+        index: the bucket's position among the optimizer's buckets.
         background: run the generator on a thread or side stream, overlapped with compute.
         held: send nothing until :meth:`release` or :meth:`wait` is called.
     """
@@ -96,8 +96,8 @@ class BucketTransfer:
             return self._transport.start(request, self.step, self._index)
 
     def _run_background_sends(self) -> None:
-        """Run the averaging method's background part: send its requests until it yields ``Joined``, the
-        marker after which it may write to the bucket and so must run in the training thread.
+        """Send the messages that the averaging method's generator requests, until it yields ``Joined``. The
+        code after that marker may write to the bucket, so it runs later, in the training thread.
         """
         received = None
         while isinstance(request := self._exchange.send(received), Send):
@@ -112,13 +112,13 @@ class Bucket:
     to them meanwhile (a clamp, an optimizer's evaluation point, loaded weights).
 
     Args:
-        tied: the parameters, as lists of those that share memory.
+        tied: the parameters, grouped so that tied ones (which share memory) are in one list.
         stack: size of the parameters' leading worker axis; 0 if a process holds one worker.
         shard_count: processes per worker.
 
     Attributes:
-        copies: how many processes of this worker hold the same values.
-        rule: the number of the parameters' averaging rule; 0 is the default method.
+        copies: the number of this worker's processes that hold identical values of the bucket.
+        rule: the index of the per-parameter averaging rule that applies; 0 is the default method.
         x: the flat copy, ``[local workers, elements]``. It must not be written while it is in flight.
         layout: each parameter's offset in a row of ``x``, and its shape without the worker axis.
         transfer: the exchange in flight, or None.
@@ -158,8 +158,8 @@ class Bucket:
         return [to_local(same[0]) for same in self.tied]
 
     def iterate_param_views(self, x: Tensor) -> Iterator[tuple[list[Tensor], Tensor]]:
-        """Yield each parameter, as the list of tensors tied to it, with its view into ``x``, a flat ``[rows,
-        elements]`` tensor that is laid out like this bucket.
+        """Yield ``(tied tensors, view)`` for each parameter of the bucket, where the view is that parameter's
+        slice of ``x``. ``x`` is a flat ``[rows, elements]`` tensor with the bucket's layout.
         """
         for same, (offset, shape), stride in zip(self.tied, self.layout, self._strides, strict=True):
             if self._stack:
@@ -193,7 +193,7 @@ class Bucket:
 
         Args:
             state: the averaging method's state for this bucket.
-            land: the method's own way to update the parameters; None adds ``average - sent``.
+            land: the averaging method's function that updates the parameters; None adds ``average - sent``.
         """
         transfer.wait()
         try:
@@ -264,13 +264,13 @@ class Buckets(list[Bucket]):
 def split_into_buckets(
     params: Sequence[Tensor], workers: int, megabytes: float, shard_count: int = 1
 ) -> list[list[list[Tensor]]]:
-    """Split parameters into buckets of about the given size; return each bucket as a list of groups of tied
-    parameters (those that share memory).
+    """Split parameters into communication buckets of about the given size. Each bucket is a list of groups,
+    and each group holds one parameter and any that are tied to it.
 
     Args:
-        workers: how many workers this process holds.
+        workers: the number of workers in this process; more than one only in a simulation.
         megabytes: approximate size of a bucket, per worker; larger if a dtype would need over 32 buckets.
-        shard_count: processes per worker; parameters that several of them hold get separate buckets.
+        shard_count: processes per worker. Sharded and replicated parameters get separate buckets.
     """
     kinds: dict[tuple[Any, ...], dict[tuple[int, int], list[Tensor]]] = {}
     for k, p in enumerate(reversed(params)):  # in the order of the backward pass

@@ -31,20 +31,23 @@ def check_parameters(
         shard_group: the ranks over which a parameter may be sharded.
 
     Raises:
-        ParameterError: a parameter is lazy, sparse, overlaps another, or is sharded across workers.
+        ParameterError: a parameter is uninitialized (a lazy module's), sparse, overlaps another, or is
+            sharded across workers.
     """
     for p in params:
         if getattr(p, "_fsdp_flattened", False):
             advice = "use fully_shard(module, mesh=...), which is FSDP2, and mesh= of decentralize()"
-            raise _make_unsupported_error(get_name(p), "flattened by FullyShardedDataParallel", advice)
+            raise _make_unsupported_parameter_error(
+                get_name(p), "flattened by FullyShardedDataParallel", advice
+            )
         _check_sharded_within_worker(p, get_name, shard_group)
         if torch.nn.parameter.is_lazy(p) or p.device.type == "meta":
             advice = "run one forward pass, or load the weights, before decentralize()"
-            raise _make_unsupported_error(get_name(p), "not initialized yet", advice)
+            raise _make_unsupported_parameter_error(get_name(p), "not initialized yet", advice)
         own = to_local(p).data
         if p.layout != torch.strided or type(own) is not Tensor:
             kind = str(p.layout) if p.layout != torch.strided else f"a {type(own).__name__}"
-            raise _make_unsupported_error(get_name(p), kind, "decentralize plain parameters only")
+            raise _make_unsupported_parameter_error(get_name(p), kind, "decentralize plain parameters only")
         if stacked_workers and (p.dim() == 0 or p.shape[0] != stacked_workers):
             raise ParameterError(
                 f"{get_name(p)} has shape {list(p.shape)}",
@@ -75,11 +78,11 @@ def _check_no_partial_overlap(params: Sequence[tuple[Tensor, str]]) -> None:
         if p.numel():
             first, other = spans.setdefault((p.data_ptr(), p.data_ptr() + _count_spanned_bytes(p)), (p, name))
             if (first.shape, first.stride(), first.dtype) != (p.shape, p.stride(), p.dtype):
-                raise _make_overlap_error(other, name)  # a transposed view of the other
+                raise _make_memory_overlap_error(other, name)  # a transposed view of the other
     ordered = sorted(spans)
     for before, after in pairwise(ordered):
         if after[0] < before[1]:
-            raise _make_overlap_error(spans[before][1], spans[after][1])
+            raise _make_memory_overlap_error(spans[before][1], spans[after][1])
 
 
 def _count_spanned_bytes(p: Tensor) -> int:
@@ -88,12 +91,12 @@ def _count_spanned_bytes(p: Tensor) -> int:
     return (last + 1) * p.element_size()
 
 
-def _make_unsupported_error(name: str, what: str, advice: str) -> ParameterError:
+def _make_unsupported_parameter_error(name: str, what: str, advice: str) -> ParameterError:
     """Return the error for a parameter that cannot be exchanged."""
     return ParameterError(f"{name} is {what}", "expected a dense tensor of its own", advice)
 
 
-def _make_overlap_error(first: str, second: str) -> ParameterError:
+def _make_memory_overlap_error(first: str, second: str) -> ParameterError:
     """Return the error for two parameters whose memory partly overlaps."""
     return ParameterError(
         f"{first} and {second} share a part of their memory",

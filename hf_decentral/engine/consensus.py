@@ -84,15 +84,15 @@ _SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
 def average_moments(optimizer: Optimizer, transport: Transport) -> None:
     """Average an optimizer's state over all workers, for a switch from gossip to All-Reduce. Collective.
 
-    Moments are averaged. Adam's second moment is also divided by the number of workers: with small batches it
-    is mostly noise, and the variance of a mean gradient is smaller by that factor.
+    Moments are averaged. Adam's second moment is also divided by the number of workers, because it mostly
+    measures gradient noise, and averaging gradients reduces the noise variance by that factor.
 
-    Workers that skipped updates have other step counts, or no state yet. So all other state is taken from the
-    worker that updated the parameter most often, and the groups' hyperparameters from worker 0.
+    A worker that skipped updates has a lower step count, or no state yet. All other state of a parameter is
+    therefore copied from the worker that updated it most often. Hyperparameters come from worker 0.
     """
     params = [p for group in optimizer.param_groups for p in group["params"]]
     specs = transport.gather(
-        [tree_map_only(Tensor, _describe_tensor, optimizer.state.get(p, {})) for p in params]
+        [tree_map_only(Tensor, _make_tensor_spec, optimizer.state.get(p, {})) for p in params]
     )
     for p, *states in zip(params, *specs, strict=True):
         latest = max(states, key=lambda state: (len(state), _get_step_count(state)))
@@ -115,7 +115,7 @@ class _TensorSpec:
     value: Any
 
 
-def _describe_tensor(tensor: Tensor) -> _TensorSpec:
+def _make_tensor_spec(tensor: Tensor) -> _TensorSpec:
     return _TensorSpec(
         tuple(tensor.shape), tensor.dtype, tensor.is_cpu, None if tensor.dim() else tensor.item()
     )
@@ -126,31 +126,35 @@ def _get_step_count(state: dict[str, Any]) -> Any:
     return getattr(step, "value", step) or 0
 
 
-def _average_optimizer_state_entry(spec: Any, own: Any, device: torch.device, transport: Transport) -> Any:
-    """Return one entry of an optimizer's state, made equal on all workers: floating-point tensors are
-    averaged, other tensors broadcast, and scalars taken from ``spec``, which describes the entry. ``own`` is
-    this worker's value, or None if it has none. Collective.
+def _average_optimizer_state_entry(
+    spec: Any, local_value: Any, device: torch.device, transport: Transport
+) -> Any:
+    """Return one entry of an optimizer's state, made equal on all workers. Collective.
+
+    Floating-point tensors are averaged, other tensors are broadcast, and scalars are taken from ``spec``,
+    which describes the entry. ``local_value`` is this worker's entry, or None if it has none yet.
     """
     if isinstance(spec, list | tuple):  # preconditioners
         return type(spec)(
-            _average_optimizer_state_entry(a, b, device, transport) for a, b in zip_longest(spec, own or ())
+            _average_optimizer_state_entry(a, b, device, transport)
+            for a, b in zip_longest(spec, local_value or ())
         )
     if isinstance(spec, dict):
         return {
-            key: _average_optimizer_state_entry(item, (own or {}).get(key), device, transport)
+            key: _average_optimizer_state_entry(item, (local_value or {}).get(key), device, transport)
             for key, item in spec.items()
         }
     if not isinstance(spec, _TensorSpec):
         return spec
-    if own is None:
-        own = torch.zeros(spec.shape, dtype=spec.dtype, device="cpu" if spec.on_cpu else device)
+    if local_value is None:
+        local_value = torch.zeros(spec.shape, dtype=spec.dtype, device="cpu" if spec.on_cpu else device)
     if spec.value is not None:
-        own.fill_(spec.value)
-    elif own.is_floating_point() or own.is_complex():
-        average_(own, transport)
+        local_value.fill_(spec.value)
+    elif local_value.is_floating_point() or local_value.is_complex():
+        average_(local_value, transport)
     else:  # quantized moments have no mean
-        transport.broadcast_(view_with_worker_axis(own, transport))
-    return own
+        transport.broadcast_(view_with_worker_axis(local_value, transport))
+    return local_value
 
 
 def find_diverged(model: nn.Module, transport: Transport, whole: bool = False) -> list[Tensor]:

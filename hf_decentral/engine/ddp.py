@@ -51,7 +51,7 @@ class _PreForwardWrapper:
     @_disable_dynamo  # unlike torch.compiler.disable, it does not import the compiler here
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         model = self._model()
-        if not self._warned and _hook_ignores_join_divisor(model):
+        if not self._warned and _comm_hook_conflicts_with_ddp_join(model):
             self._warned = True
             logger.warning(
                 "join(divide_by_initial_world_size=False) has no effect on a model with a communication "
@@ -65,9 +65,11 @@ class _PreForwardWrapper:
         return partial, (self._original, self._model())  # a copy of the model gets torch's own method
 
 
-def _hook_ignores_join_divisor(model: Any) -> bool:
-    """Return whether a DDP model combines ``join(divide_by_initial_world_size=False)`` with a communication
-    hook, which ignores that option and still divides by all workers.
+def _comm_hook_conflicts_with_ddp_join(model: Any) -> bool:
+    """Return whether a DDP model's communication hook would ignore ``divide_by_initial_world_size=False``.
+
+    With that option of ``join()``, DDP divides gradients by the number of ranks that still have data. A hook
+    always divides by all ranks.
     """
     return not getattr(model, "_divide_by_initial_world_size", True) and bool(model._comm_hooks)
 
@@ -76,8 +78,8 @@ def time_ddp_all_reduce_wait(loss: Tensor, stopwatch: Stopwatch) -> bool:
     """Add to ``stopwatch`` how long DDP waits for its All-Reduce at the end of ``loss.backward()``. Call it
     before backward; it returns False if the wait cannot be timed, as under torch.compile.
 
-    Autograd runs its callbacks in order, after the last gradient. DDP waits in one of them, so a callback
-    from the start of backward runs before that wait, and one that it queues in turn runs after.
+    DDP waits inside an autograd callback, and these run in the order in which they were queued. Timing starts
+    in a callback queued before DDP's, and ends in one queued after it.
     """
     compiled = torch.compiler.is_compiling() or torch._dynamo.config.compiled_autograd
     if compiled or not loss.requires_grad:

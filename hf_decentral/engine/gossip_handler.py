@@ -24,7 +24,8 @@ _decentralized: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 
 class GossipHandler(SyncHandler):
-    """Synchronizes workers by decentralizing each optimizer that is prepared.
+    """Synchronizes workers by gossip: every prepared optimizer averages its parameters with neighbouring
+    workers in each step.
 
     Args:
         options: returns the arguments of ``decentralize()`` beyond ``config``, such as the topology.
@@ -57,8 +58,8 @@ class GossipHandler(SyncHandler):
         decentralize(optimizer, model=model, **options)
 
     def prepare_model(self, model: nn.Module) -> None:
-        """Register a model, and broadcast worker 0's parameters and buffers if no decentralized optimizer
-        trains it yet.
+        """Register a model for gossip training. If no decentralized optimizer trains it yet, broadcast worker
+        0's parameters and buffers, so that all workers start equal.
         """
         super().prepare_model(model)
         if self.config.workers == 1 or self.exchanges_parameters(model):
@@ -75,7 +76,9 @@ class GossipHandler(SyncHandler):
         broadcast_from_first_worker(self.transport, list(tensors.values()))
 
     def close(self) -> None:
-        """Finish the exchanges, make the optimizers ordinary ones, and free the process groups."""
+        """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,
+        and free the process groups.
+        """
         self._accumulate_traffic_totals()
         for handle in self.handles:
             handle.remove()

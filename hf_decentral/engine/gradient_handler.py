@@ -43,7 +43,7 @@ class AllReduceHandler(SyncHandler):
     """Synchronizes workers by averaging their gradients, under DistributedDataParallel or FSDP2.
 
     Attributes:
-        on_forward: called before DDP's forward pass communicates.
+        on_forward: a callback that runs before DDP communicates at the start of a forward pass.
     """
 
     reduces_gradients = True
@@ -67,8 +67,8 @@ class AllReduceHandler(SyncHandler):
     def find_worker_hosts(self) -> Hosts:
         """Return each worker's host number. Collective.
 
-        It opens the transport even if the hosts are configured, so that later small messages have a deadline
-        and use no GPU.
+        As a side effect it always opens the handler's own process groups, so that later small collectives
+        have a timeout and use no GPU.
         """
         found = find_hosts(self.transport) if self.config.workers > 1 else None
         return self.config.hosts or found
@@ -96,12 +96,12 @@ class AllReduceHandler(SyncHandler):
         pass, and repair any difference.
         """
         # Under join_uneven_inputs, workers that have run out of data fall behind on purpose.
-        if not model._join_config.enable and self._advance_replica_check(model):
+        if not model._join_config.enable and self._advance_replica_check_counter(model):
             engine = Variable._execution_engine
             # Queued twice, to run after DDP has waited for its buckets.
             engine.queue_callback(lambda: engine.queue_callback(partial(self._repair_replicas, model)))
 
-    def _advance_replica_check(self, model: nn.Module) -> bool:
+    def _advance_replica_check_counter(self, model: nn.Module) -> bool:
         """Count one gradient All-Reduce of a model, and return whether to compare the workers' weights after
         it.
         """
@@ -146,7 +146,7 @@ class AllReduceHandler(SyncHandler):
             yield
             if syncs and self.config.mesh is not None:
                 for model in map(_unwrap_compiled, self.models):
-                    if model in self._reducers and self._advance_replica_check(model):
+                    if model in self._reducers and self._advance_replica_check_counter(model):
                         self._repair_replicas(model)
 
     def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
@@ -179,13 +179,15 @@ class AllReduceHandler(SyncHandler):
         return reducer
 
     def prepare_model(self, model: nn.Module) -> None:
-        """Add a model, and make its DDP forward pass raise :class:`PeerLost` for a lost worker."""
+        """Register a model for gradient averaging, and make its DDP forward pass raise :class:`PeerLost` if a
+        worker stops responding.
+        """
         super().prepare_model(model)
-        wrap_pre_forward(model, self._monitor_ddp_pre_forward)
+        wrap_pre_forward(model, self._time_ddp_buffer_broadcast)
         self._has_ddp |= isinstance(_unwrap_compiled(model), DistributedDataParallel)
 
     @contextmanager
-    def _monitor_ddp_pre_forward(self) -> Iterator[None]:
+    def _time_ddp_buffer_broadcast(self) -> Iterator[None]:
         self.on_forward()
         with self.translate_errors(), self.time_communication_wait():  # DDP broadcasts buffers here
             yield
@@ -213,8 +215,11 @@ class AllReduceHandler(SyncHandler):
         self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
 
     def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
-        """Warn if the optimizer steps inside DDP's ``no_sync()``, where gradients are not averaged, and reset
-        the traffic statistics, which cannot see what the script sends by itself.
+        """Warn that the configured gradient compression is unused if the optimizer steps inside DDP's
+        ``no_sync()``.
+
+        Such a script (as with ``accelerate.LocalSGD``) communicates by itself, so the traffic statistics
+        would be wrong and are reset.
         """
         unsynced = [m for m in self.models if not getattr(m, "require_backward_grad_sync", True)]
         if not unsynced or not find_trained_models(optimizer, unsynced):
@@ -244,13 +249,17 @@ class AllReduceHandler(SyncHandler):
             )
 
     def reset(self) -> None:
-        """Drop the models and optimizers, and stop counting their bytes."""
+        """Drop the references to the prepared models and optimizers, and stop counting their gradient
+        traffic.
+        """
         while self._counters:
             self._counters.pop().remove()
         super().reset()
 
     def close(self) -> None:
-        """End the training of the current models, and free their residuals and process groups."""
+        """Stop averaging the current models' gradients, and free their quantization residuals and process
+        groups.
+        """
         self._accumulate_traffic_totals()
         for reducer in self.reducers:
             reducer.close()
@@ -267,7 +276,9 @@ class AllReduceHandler(SyncHandler):
 
     @property
     def sent_bytes(self) -> float:
-        """Bytes that this process has sent; without quantization, as a ring All-Reduce would."""
+        """Gradient bytes that this process has sent. Unquantized traffic is estimated as that of a ring
+        All-Reduce.
+        """
         ring = 2 * (self.config.workers - 1) / self.config.workers * self._gradient_bytes
         return super().sent_bytes + ring
 
@@ -275,18 +286,23 @@ class AllReduceHandler(SyncHandler):
         return [*self.handles, *self.reducers]
 
     def state_dict(self) -> list[dict[str, Tensor]]:
-        """Return the quantization residuals."""
+        """Return each model's quantization residuals (rounding errors carried into the next step) for a
+        checkpoint.
+        """
         return [reducer.state_dict() for reducer in self.reducers]
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
-        """Restore the residuals; a checkpoint without any clears them."""
+        """Restore the quantization residuals (rounding errors carried into the next step) from a checkpoint,
+        or clear them if it has none.
+        """
         residuals = iter(state)
         for reducer in self.reducers:
             reducer.load_state_dict(next(residuals, {}))
 
 
 class _CommHookState:
-    """The state object of DDP's communication hook, which reduces each bucket or leaves it local.
+    """The state object of DDP's communication hook, which either averages a gradient bucket over the workers
+    or returns it unchanged.
 
     DDP holds it in C++, unseen by the garbage collector, so it must not refer to the model.
     """

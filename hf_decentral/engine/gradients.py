@@ -17,7 +17,7 @@ from hf_decentral.transport.combine import HALF_DTYPES
 
 
 class LearningRates:
-    """The learning rates of an optimizer, looked up by bucket."""
+    """Looks up an optimizer's learning rates for each bucket (group of parameters that are sent together)."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
@@ -55,11 +55,11 @@ def correct_gradients(
     the optimizer's own update.
 
     Args:
-        method: one without ``gradient`` changes nothing.
-        buckets: the parameters, with no exchange in flight.
+        method: the averaging method; nothing changes if it defines no ``gradient`` function.
+        buckets: the parameter buckets, whose exchanges must have finished.
         states: the method's state for each bucket.
-        stale: the gradients were computed before the average arrived.
-        transport: reaches the processes that hold the other shards of the model.
+        stale: whether the gradients were computed before the parameters were averaged.
+        transport: the connection to the processes that hold the model's other shards.
     """
     if method.gradient is None or not states:
         return
@@ -97,5 +97,5 @@ def _flatten_gradients(bucket: Bucket, state: State) -> Tensor:
 
 
 def _find_tied_gradient(tied_params: Sequence[Tensor]) -> Tensor | None:
-    """Return the gradient of the first tied parameter that has one."""
+    """Return the first gradient that is not None among parameters that share memory (tied weights)."""
     return next((to_local(p.grad) for p in tied_params if p.grad is not None), None)

@@ -27,11 +27,11 @@ from hf_decentral.transport import Transport
 class Gossip(GossipStep):
     """The object that controls a decentralized optimizer's averaging, as ``gossip(optimizer)`` returns it.
 
-    It averages over all workers, reports traffic and saves state; :class:`GossipStep` has the step itself and
-    the other attributes.
+    Use it to average the model over all workers, read traffic counters, and save or load the gossip state.
+    The per-step logic is in its base class, :class:`GossipStep`.
 
     Attributes:
-        process: the ID of the process that takes part in the run; a fork of it does not.
+        process: the PID of the training process, to tell it from its forks.
     """
 
     def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: Plan) -> None:
@@ -117,7 +117,7 @@ class Gossip(GossipStep):
 
     @property
     def round(self) -> Round:
-        """The gossip round of the current step: who averages with whom, and with which weights."""
+        """The gossip round of the current step: who averages with whom, and with which mixing weights."""
         return self.topology(self.step) if self._schedule is None else self._schedule.peek_round(self.step)
 
     @property
@@ -142,7 +142,9 @@ class Gossip(GossipStep):
         return any(id(p) in params for p in self.exchanged)
 
     def retire(self) -> None:
-        """Stop exchanging, because another optimizer trains these parameters from now on."""
+        """Stop this optimizer's gossip with the neighbours, because another optimizer trains its parameters
+        from now on.
+        """
         self.discard()
         self._retired = True
         registry.unregister(self)
@@ -150,8 +152,9 @@ class Gossip(GossipStep):
     def remove(self) -> None:
         """Remove gossip from the optimizer, so that its steps are purely local again.
 
-        The exchange in flight is still applied, unless it is delayed by several steps. To continue from the
-        mean, first call :meth:`average_parameters` on every worker.
+        A pending exchange with the neighbours is applied first, or dropped if it is delayed by several steps.
+        Workers keep their different parameters; to make them equal, first call :meth:`average_parameters` on
+        every worker.
         """
         if self.lost is None:
             self.combine()
@@ -205,7 +208,8 @@ class Gossip(GossipStep):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of :meth:`state_dict`; the next step sends the pending round again.
+        """Restore this worker's gossip state from :meth:`state_dict`. The next step resends any exchange that
+        was pending when it was saved.
 
         Raises:
             MismatchError: it was saved with other settings.

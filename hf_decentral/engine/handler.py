@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class SyncConfig:
-    """The settings with which a :class:`SyncHandler` synchronizes workers: their number, and the arguments of
-    ``decentralize()`` that All-Reduce uses too.
+    """The settings of a :class:`SyncHandler`: the number of workers, and the communication options that
+    gossip and All-Reduce have in common.
     """
 
     workers: int
@@ -51,7 +51,7 @@ class SyncConfig:
     mesh: DeviceMesh | None = None
 
 
-class _RunningTotal:
+class _CumulativeTrafficCounter:
     """A cumulative total of one attribute, such as ``sent_bytes``, over a changing set of objects; what a
     dropped object has counted stays in the total.
     """
@@ -69,17 +69,19 @@ class _RunningTotal:
 
 
 class SyncHandler:
-    """Base class of the ways to synchronize workers. The defaults suit replicas that are always equal.
+    """Base class for keeping workers' models in sync, by gossip or All-Reduce. The default methods assume
+    that all workers hold equal weights.
 
     Attributes:
-        replicas_differ: each worker has its own weights, loss and optimizer state.
-        reduces_gradients: models are wrapped in DistributedDataParallel.
-        models: those being trained, as prepared.
-        optimizers: those being stepped.
-        tally: collects the figures for the report at the end of a run.
-        measures_distance: the consensus distance of all workers can be computed.
-        save_on_signal: saves the last complete step, for a handler that may wait long for other hosts.
-        stopwatch: times the waits in torch's and the Trainer's own collectives, which only the report shows.
+        replicas_differ: whether each worker has its own weights, loss and optimizer state.
+        reduces_gradients: whether models are wrapped in DistributedDataParallel.
+        models: the prepared models that are being trained.
+        optimizers: the prepared optimizers.
+        tally: the step times and traffic for the report at the end of a run.
+        measures_distance: whether the distance between the workers' parameters can be computed.
+        save_on_signal: a callback that saves the last complete step if a stop signal arrives during a long
+            wait for other hosts.
+        stopwatch: the time waited in torch's and the Trainer's own collectives, for the final report.
     """
 
     replicas_differ = False
@@ -94,7 +96,10 @@ class SyncHandler:
         self.save_on_signal: Callable[[], object] | None = None
         self._step_hooks: list[RemovableHandle] = []
         self._transport: Processes | None = None
-        self._sent, self._waited = _RunningTotal("sent_bytes"), _RunningTotal("waited_seconds")
+        self._sent, self._waited = (
+            _CumulativeTrafficCounter("sent_bytes"),
+            _CumulativeTrafficCounter("waited_seconds"),
+        )
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -157,13 +162,15 @@ class SyncHandler:
         """Return the step numbers that a training loop should run, by default ``range(start, total)``.
 
         Args:
-            objects: the loop's state beside models and optimizers, by name.
-            same: settings that must be equal on all hosts, by the label that an error shows.
+            objects: further training state, such as a scheduler, by name; sent to hosts that join late.
+            same: the settings that must be equal on all hosts, by their name in error messages.
         """
         return range(start, total)
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
-        """Inspect the loss before it is scaled and backward runs; by default do nothing."""
+        """Receive the unscaled loss just before the backward pass. A hook for subclasses that need it; does
+        nothing by default.
+        """
 
     def backward(self, syncs: bool) -> AbstractContextManager[None]:
         """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker; ``syncs``
@@ -259,13 +266,16 @@ class SyncHandler:
         return []
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
-        """Restore what :meth:`state_dict` returned on this process."""
+        """Restore this process's synchronization state, such as quantization residuals, from
+        :meth:`state_dict`.
+        """
 
     def find_drifted_processes(self) -> list[int]:
         """Return the ranks whose weights have drifted from the first worker's, although All-Reduce should
         keep them equal. Collective.
 
-        It sends no weights, since a signal may be pending. The next step repairs what it finds.
+        It only detects drift, so that it is quick even after a stop signal. The next training step repairs
+        the weights.
         """
         trained = (
             p
@@ -296,7 +306,7 @@ class SyncHandler:
         return self._transport
 
     def find_worker_hosts(self) -> Hosts:
-        """Return the host of each worker. Collective."""
+        """Return the number of the host (machine) that each worker runs on. Collective."""
         return self.config.hosts or (find_hosts(self.transport) if self.config.workers > 1 else None)
 
     def gather(self, value: Any) -> list[Any]:

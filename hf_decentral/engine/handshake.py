@@ -48,7 +48,7 @@ def broadcast_from_first_worker(transport: Transport, tensors: Sequence[Tensor])
 
 
 def check_agreement(transport: Transport, settings: SettingRows, error: Exception | None = None) -> None:
-    """Check that all workers have the same settings, and that none has failed. Collective.
+    """Check that all workers were set up with the same settings, and that none has failed. Collective.
 
     Args:
         settings: name and value of everything that must be equal, in the order in which it is compared.

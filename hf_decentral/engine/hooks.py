@@ -56,8 +56,8 @@ class GossipHooks:
     Args:
         gossip: the handle that the hooks call.
         model: the model, if it was given.
-        guard: drop a local update whose gradient is not finite; None: on the CPU only, where that is cheap
-            (on an accelerator it makes the host wait for the gradients).
+        guard: whether to skip the optimizer's update if a gradient is not finite. None checks on the CPU
+            only, since on an accelerator the check makes the host wait for the gradients.
     """
 
     def __init__(self, gossip: Gossip, model: nn.Module | None, guard: bool | None) -> None:

@@ -35,8 +35,8 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
     """Make all workers agree, after a stop signal, on which pending gossip exchanges are sent and which are
     abandoned; it does not wait for the exchanges. Collective.
 
-    Workers learn of a signal at different times. A round that one has started is started by all, or it would
-    never end; one that any has given up is given up by all.
+    Workers learn of a signal at different times. If any worker has started an exchange, all start it, since
+    it could not finish otherwise. If any worker has abandoned one, all abandon it.
     """
     handles = registry.get_handles_by_id()
     transfers = {(n, k): own for n, handle in handles.items() for k, own in handle.transfers.items()}

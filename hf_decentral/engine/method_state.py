@@ -23,10 +23,11 @@ logger = logging.getLogger(__name__)
 
 
 class AveragingStates:
-    """The averaging method's :class:`State` for each bucket of one optimizer.
+    """Holds what an averaging method keeps between steps (a :class:`State`) for each parameter bucket of one
+    optimizer.
 
     Args:
-        plan: holds the averaging method and its topology.
+        plan: the gossip settings, with the averaging method and the topology.
         workers: the indices of the workers in this process.
     """
 
@@ -104,11 +105,13 @@ class AveragingStates:
         self.prepare(buckets)
 
     def state_dict(self) -> list[dict[str, Any]]:
-        """Return each bucket's state for a checkpoint."""
+        """Return the averaging method's state of each parameter bucket, for a checkpoint."""
         return [dict(state) for state in self.states]
 
     def load_state_dict(self, states: list[dict[str, Any]] | None) -> None:
-        """Restore the result of :meth:`state_dict`; None means that the checkpoint has no state."""
+        """Restore each parameter bucket's averaging state from a checkpoint; pass None if the checkpoint has
+        none.
+        """
         self._missing, states = states is None, states or []
         self.states = [
             State({name: item.clone() if isinstance(item, Tensor) else item for name, item in items.items()})
@@ -130,15 +133,17 @@ def _warn_if_compression_sends_more(plan: Plan, buckets: Sequence[tuple[Bucket, 
 
 
 @cache
-def _log_compression_overhead(averaging: str, topology: str, compressed: float, plain: float) -> None:
+def _log_compression_overhead(
+    averaging: str, topology: str, compressed_mb: float, uncompressed_mb: float
+) -> None:
     logger.warning(
         "averaging %r with topology %r sends %.3g MB per worker and round, where 'plain' would send %.3g MB: "
         "compressed messages cannot be summed in transit, so a worker sends one to each neighbour. Use "
         "averaging 'plain', or a topology with fewer neighbours, such as 'one_peer_exponential'.",
         averaging,
         topology,
-        compressed,
-        plain,
+        compressed_mb,
+        uncompressed_mb,
     )
 
 
@@ -164,8 +169,8 @@ class WeightLoadDetector:
     It compares checksums, so weights that are swapped out and back count as unchanged.
 
     Args:
-        restored: the result of :meth:`find_replaced_buckets` in the optimizer state that was just loaded.
-            Weights that are loaded before the next step then belong to that state.
+        restored: when resuming from a checkpoint, the saved result of :meth:`find_replaced_buckets`. Weights
+            loaded before the next step are then taken as part of the resume, not as a replacement.
     """
 
     def __init__(self, restored: list[int] | None = None) -> None:
@@ -173,7 +178,9 @@ class WeightLoadDetector:
         self._before: list[tuple[Bucket, int]] = []
 
     def record_checksums(self, buckets: Sequence[Bucket]) -> None:
-        """Record the buckets' checksums before weights are loaded."""
+        """Record a checksum of each parameter bucket before ``model.load_state_dict``, to detect afterwards
+        which ones it changed.
+        """
         if self._restored is None and not self._before:
             self._before = [(bucket, _compute_checksum(bucket)) for bucket in buckets]
 

@@ -28,8 +28,8 @@ def make_plan(
     bucket_mb: float,
     delay: int | None = None,
 ) -> Plan:
-    """Build and validate the gossip :class:`Plan` for a topology, an order of averaging and local step, and
-    an averaging method.
+    """Return the validated gossip settings (a :class:`Plan`): the topology, the averaging method, and the
+    ``order``, which says whether workers average before, during or after the optimizer's update.
 
     Raises:
         SettingsError, TopologyError: a setting is invalid, or the settings are incompatible.
@@ -69,8 +69,8 @@ def _check_plan(plan: Plan) -> None:
 
 
 def _add_per_rule_subplans(plan: Plan) -> Plan:
-    """Return a gossip plan extended by one sub-plan for each per-parameter averaging rule (such as ``*.bias:
-    int8``); rules that keep parameters local get none.
+    """Return the gossip settings (``plan``) with a nested plan added for each rule that gives some parameters
+    their own averaging method, such as ``*.bias: int8``. Rules that turn averaging off are skipped.
     """
     others: dict[int, Plan] = {}
     for number, rule in enumerate(plan.rules, 1):
@@ -123,7 +123,9 @@ def _check_delay(plan: Plan, delay: int) -> None:
 
 
 def make_overlap_error(topology: str, delay: int) -> SettingsError:
-    """Return the error for a round that would begin while a delayed one is still in flight."""
+    """Return the error for a ``delay`` so long that the topology's next gossip round would begin before the
+    previous one is applied.
+    """
     return SettingsError(
         f"delay={delay} was given with topology {topology!r}, whose rounds are closer",
         "expected that an exchange ends before the next begins, in steps that are known beforehand",

@@ -68,12 +68,14 @@ class Reduction:
         bits: bits per quantized element.
         position: this worker's host, and its place in that host.
         device: the gradients' device.
-        numbers: gradient elements of the whole model, which set the chunk size; None: those of ``shapes``.
+        numbers: the whole model's number of gradient elements, which sets the chunk size; by default the
+            total of ``shapes``.
 
     Attributes:
-        chunks: the chunks, each of which is sent as one message.
+        chunks: the pieces into which the gradients are split; each is sent as one message.
         sizes: the number of elements of each gradient.
-        checksum: ``[1]``; not finite if any mean of this step was not. See :meth:`end_step`.
+        checksum: a one-element tensor that is not finite if any averaged gradient of this step is not. See
+            :meth:`end_step`.
     """
 
     def __init__(
@@ -181,7 +183,7 @@ class Reduction:
         last = min(host, len(shards) - 2) * len(own)
         return own, torch.cat([message, message[last : last + len(own)]])
 
-    def _sum_and_quantize_own_shard(self, chunk: Chunk, own: Tensor, received: Tensor) -> Tensor:
+    def _sum_and_quantize_own_shard(self, chunk: Chunk, own_shard: Tensor, received: Tensor) -> Tensor:
         """Add the quantized shards received from the other hosts to this host's own shard of a gradient
         chunk, and return the sum quantized.
         """
@@ -189,7 +191,7 @@ class Reduction:
         quantizer, parts = self._quantizers[chunk], torch.unflatten(received, 0, (hosts, -1))
         parts[host] = parts[-1]
         others = _sum_over_senders(quantizer.decode(parts[:-1].flatten(0, 1)), hosts - 1)
-        return self._quantize_with_residuals(chunk, others.add_(own), slice(-1, None))
+        return self._quantize_with_residuals(chunk, others.add_(own_shard), slice(-1, None))
 
     def _quantize_with_residuals(self, chunk: Chunk, tiles: Tensor, shards: slice) -> Tensor:
         state = [
@@ -225,7 +227,7 @@ class Reduction:
         """Load the error-feedback residuals from a checkpoint, and return the entries that this reduction
         does not use.
 
-        These are the residuals of other parameters, or of elements that this worker does not quantize.
+        Unused entries belong to other parameters, or to elements that this worker does not quantize.
 
         Raises:
             CheckpointError: a residual of another size than its parameter.
@@ -244,11 +246,11 @@ class Reduction:
             residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
             tiles[self._position.local] = 0.0
             chunk.scatter(tiles, flat)
-        self._load_tile_norms(residuals)
+        self._load_quantization_block_norms(residuals)
         rest = {key: flat.get(key, x) for key, x in residuals.items() if parse_norms_key(key) not in flat}
         return {name: residual for name, residual in rest.items() if name not in flat or residual.any()}
 
-    def _load_tile_norms(self, saved: Mapping[str, Tensor]) -> None:
+    def _load_quantization_block_norms(self, saved: Mapping[str, Tensor]) -> None:
         """Restore the saved gradient norm of each tile (a block that is quantized together). Where the
         checkpoint was tiled differently, use the norm of the tile's residual instead.
         """
@@ -260,12 +262,12 @@ class Reduction:
                     part.copy_(saved[key])
             own.copy_(self._swap_own_and_last_shard(norms[self._position.local]))
 
-    def _expand_to_chunk_layout(self, own: Tensor) -> Tensor:
+    def _expand_to_chunk_layout(self, local_state: Tensor) -> Tensor:
         """Expand this worker's quantization state (residuals or norms) to the layout of a whole gradient
         chunk, with zeros for what the host's other workers hold.
         """
-        tiles = own.new_zeros(self._position.workers_per_host, *own.shape)
-        tiles[self._position.local] = self._swap_own_and_last_shard(own)
+        tiles = local_state.new_zeros(self._position.workers_per_host, *local_state.shape)
+        tiles[self._position.local] = self._swap_own_and_last_shard(local_state)
         return tiles
 
     def _swap_own_and_last_shard(self, shards: Tensor) -> Tensor:
@@ -275,8 +277,10 @@ class Reduction:
 
 
 def _split_norms_by_parameter(chunk: Chunk, norms: Tensor) -> dict[str, Tensor]:
-    """Split a gradient chunk's per-tile norms into one view for each parameter slice in it, by checkpoint
-    key. The key includes the slice's position, which FSDP2 may change in any step.
+    """Return a gradient chunk's norms, one per quantization block, as views by checkpoint key.
+
+    Each slice of a parameter gets one key. It includes the slice's position in the chunk, since that can
+    change between steps under FSDP2.
     """
     return {
         f"{part.name}:{part.first},{span.start}-{span.stop} of {chunk.shape}:norms": norms.view(-1)[span]

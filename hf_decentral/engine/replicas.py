@@ -23,10 +23,10 @@ class ReplicaDrift(NamedTuple):
     """The result of a comparison that found replicas whose weights differ from the first replica's.
 
     Attributes:
-        replicas: those that differ by more than rounding.
-        names: the parameters that differ at all.
-        worst: the one that differs most.
-        distance: its estimated distance, as a share of its norm.
+        replicas: the indices of the replicas that differ by more than rounding.
+        names: the names of the parameters that differ at all.
+        worst: the name of the parameter that differs most.
+        distance: that parameter's estimated difference, relative to its norm.
     """
 
     replicas: list[int]
@@ -75,7 +75,9 @@ def find_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tensor]) -> 
 
 
 def warn_of_repair(drift: ReplicaDrift, step: int, differing: str, source: str) -> None:
-    """Log which replicas differed, and whose weights replaced theirs."""
+    """Warn that some replicas' weights had drifted apart, naming them and the replica whose weights replaced
+    theirs.
+    """
     logger.warning(
         "Step %d: the weights of %s differed from those of %s, and were replaced by them (%d parameters; "
         "most %r, by %.1e of its norm). Unequal hardware can cause this. Otherwise look for what only some "

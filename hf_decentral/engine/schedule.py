@@ -29,7 +29,8 @@ class ConsensusSchedule:
     (the consensus distance).
 
     Args:
-        topology: its next round runs in each step in which the distance is at least ``topology.least``.
+        topology: the gossip rounds to run. A step runs the next one only if the distance is at least the
+            threshold ``topology.least``.
 
     Attributes:
         distance: the latest estimate of the consensus distance.
@@ -101,15 +102,18 @@ class ConsensusSchedule:
             self._pending.settle()
 
     def state_dict(self, step: int, combined: bool) -> dict[str, Any]:
-        """Return the number of gossip rounds and the distance estimate, for a checkpoint. Unless the round of
-        ``step`` is already applied (``combined``), a resumed run decides it again.
+        """Return the number of gossip rounds so far and the estimated distance between workers, for a
+        checkpoint.
+
+        ``combined`` tells whether the averaging of ``step`` is already applied. If not, the values from
+        before that step are saved, so that a resumed run makes the same decision.
         """
         again = not combined and step == self._step
         begun, distance = self._before if again else (self._rounds_begun, self.distance)
         return {"rounds": begun, "distance": distance}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of :meth:`state_dict`."""
+        """Restore the number of gossip rounds and the estimated consensus distance from a checkpoint."""
         self._pending = None
         self._step = -1
         self._round = self._idle
@@ -136,8 +140,10 @@ class RandomProjection:
         self._signs: dict[int, Tensor] = {}
 
     def add(self, x: Tensor, tensor_index: int, sketch: Tensor, factor: float) -> None:
-        """Add ``factor`` times the random projection of flat parameters ``x [workers, elements]`` to ``sketch
-        [workers, SKETCH_WIDTH]``; ``tensor_index`` is the tensor's index, which seeds the signs.
+        """Add ``factor`` times the short random projection of flat parameters ``x`` to ``sketch``.
+
+        ``x`` is ``[workers, elements]`` and ``sketch`` is ``[workers, SKETCH_WIDTH]``. ``tensor_index`` seeds
+        the random signs.
         """
         x = _to_real(x)
         rows, whole = x.shape[1] // SKETCH_WIDTH, x.shape[1] // SKETCH_WIDTH * SKETCH_WIDTH

@@ -61,24 +61,24 @@ class GossipStep:
     """Runs gossip around an optimizer's step: sends the parameters, waits for the neighbours' and averages
     them. The base class of :class:`~hf_decentral.engine.Gossip`.
 
-    A failed exchange ends the run, except after a signal: then the remaining steps are local, so that the
-    checkpoint is still written.
+    A failed exchange normally raises. After a stop signal (SIGTERM) the remaining steps run without gossip
+    instead, so that the checkpoint is still written.
 
     Args:
         name: returns a parameter's name for error messages.
 
     Attributes:
         optimizer: the user's optimizer.
-        transport: sends the parameters.
-        plan: the topology, averaging method and order.
+        transport: the connection over which the parameters are sent.
+        plan: the gossip settings: topology, averaging method, and when in a step to average.
         step: optimizer steps taken; also the number of the round that averages the current parameters.
-        skipped: local updates that were dropped because a gradient was not finite.
+        skipped: the number of local updates that were dropped because a gradient was not finite.
         overflowed: whether GradScaler dropped this worker's update in the last step.
         loss: the latest loss of each local worker, for the methods that use it. Each process of a
             worker sets the loss of its own batch, and their mean is used.
         named: the model whose parameter names the averaging rules refer to; None without rules.
         lost: the error of a failed exchange; every later wait raises it again.
-        gave_up: the step from which a signal has ended all exchanges, or None.
+        gave_up: the step at which gossip was abandoned after a stop signal, or None.
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
     """
 
@@ -102,8 +102,8 @@ class GossipStep:
         self.set_plan(plan)
 
     def set_plan(self, plan: Plan) -> None:
-        """Set the gossip plan (topology, averaging method and order) without synchronizing the workers;
-        during training call ``attach.replan`` instead.
+        """Replace the gossip settings (topology, averaging method, and when in a step to average) without
+        communicating. During training call ``attach.replan`` instead, which also synchronizes the workers.
         """
         self.plan = plan
         self._is_alone = self.workers == 1 and not plan.method.single
@@ -180,7 +180,7 @@ class GossipStep:
         Raises:
             PeerLost: a neighbour sent nothing within the deadline.
         """
-        self._start_held_transfers_and_wait(self._buckets or ())
+        self._start_postponed_transfers_and_wait(self._buckets or ())
         with self._handle_peer_lost():
             for transfer in self.transfers.values():
                 transfer.wait()
@@ -207,7 +207,7 @@ class GossipStep:
                 for b in buckets
                 if b.in_flight_step is not None and self.step >= b.in_flight_step + plan.extra_delay
             ]
-            self._start_held_transfers_and_wait(due)
+            self._start_postponed_transfers_and_wait(due)
             with self._handle_peer_lost():
                 for bucket, state in zip(buckets, states, strict=True):
                     if bucket.transfer is not None and bucket in due:
@@ -230,7 +230,7 @@ class GossipStep:
                 )
         self.step, self._phase = step, ExchangePhase.IN_FLIGHT
 
-    def _get_round(self, rule: int, step: int) -> Round:
+    def _get_gossip_round(self, rule: int, step: int) -> Round:
         """Return who averages with whom in a step, for the parameters under the averaging rule with the
         number ``rule`` (0 is the default method).
         """
@@ -240,8 +240,10 @@ class GossipStep:
         return period[step % len(period)] if period else self.plan.for_rule(rule).topology(step)
 
     def _send_bucket(self, bucket: Bucket, index: int, step: int) -> None:
-        """Start a bucket's exchange, unless a delayed one is still in flight."""
-        plan, round = self.plan.for_rule(bucket.rule), self._get_round(bucket.rule, step)
+        """Start sending a parameter bucket to the neighbours, unless its exchange from an earlier step is
+        still in flight.
+        """
+        plan, round = self.plan.for_rule(bucket.rule), self._get_gossip_round(bucket.rule, step)
         if bucket.transfer is not None:
             if not round.idle:  # make_plan cannot foresee this for a topology without a period
                 raise make_overlap_error(plan.topology.name, plan.delay or 0)
@@ -249,7 +251,7 @@ class GossipStep:
         saved = self._to_resend.pop(index, None)
         if saved is not None:  # send again what was in flight when the checkpoint was saved
             step = int(saved["begun"])
-            round = self._get_round(bucket.rule, step)
+            round = self._get_gossip_round(bucket.rule, step)
             bucket.x.copy_(saved["sent"])
         elif round.idle and plan.method.delays:  # such a method does nothing in an idle round
             if self._schedule is not None:
@@ -270,7 +272,9 @@ class GossipStep:
             bucket.copy_to_params(bucket.x)
 
     def discard(self) -> None:
-        """Wait for the exchange in flight and drop its result; call it before loading other parameters."""
+        """Wait for the pending parameter exchange with the neighbours and drop its result; call it before
+        loading other parameters.
+        """
         if self.lost is None:
             self.finish()
         for bucket in self._buckets or ():
@@ -418,11 +422,13 @@ class GossipStep:
                 raise
             self.abandon_exchanges()
 
-    def _start_held_transfers_and_wait(self, due: Sequence[Bucket]) -> None:
-        """Start all transfers that were held back after a stop signal. If a signal could interrupt the run,
-        also wait for the buckets in ``due``, in a way that another thread can abort.
+    def _start_postponed_transfers_and_wait(self, due_buckets: Sequence[Bucket]) -> None:
+        """Start the parameter transfers that a stop signal had postponed.
+
+        If the run handles stop signals, also wait for the buckets in ``due_buckets``, in a way that another
+        thread can abort.
         """
-        transfers = [bucket.transfer for bucket in due if bucket.transfer is not None]
+        transfers = [bucket.transfer for bucket in due_buckets if bucket.transfer is not None]
 
         def wait() -> None:
             for transfer in transfers:
@@ -434,15 +440,19 @@ class GossipStep:
             if stopping.probe is not None and transfers and self.can_abandon_exchanges:
                 self.waiting_since = time.monotonic()
                 try:  # in the background, since nothing wakes a thread that waits inside gloo
-                    cast(Processes, self.transport).run_in_background(wait, due[0].x)()
+                    cast(Processes, self.transport).run_in_background(wait, due_buckets[0].x)()
                 finally:
                     self.waiting_since = None
 
 
-def assign_rules(optimizer: Optimizer, model: nn.Module | None, given: Sequence[rules.AveragingRule]) -> None:
-    """Mark each parameter with its averaging rule, except those that only other optimizers train."""
+def assign_rules(
+    optimizer: Optimizer, model: nn.Module | None, averaging_rules: Sequence[rules.AveragingRule]
+) -> None:
+    """Mark each of a model's parameters with the averaging rule whose name pattern matches it. Parameters
+    that only other optimizers train are skipped.
+    """
     own = get_params(optimizer)
     trained = [set(map(id, get_params(handle.optimizer))) for handle in registry.list_handles()]
     others = [params for params in trained if params.isdisjoint(map(id, own))]
-    rules.apply_rules(model, own, given, set().union(*others))
+    rules.apply_rules(model, own, averaging_rules, set().union(*others))
     registry.notify_rules_changed()

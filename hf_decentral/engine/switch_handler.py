@@ -28,8 +28,9 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
     """Synchronizes workers by gossip for the first ``switch_step`` steps, then averages their weights and
     optimizer state once and continues with All-Reduce of gradients.
 
-    All gradients are reduced as soon as the first optimizer gets there, since optimizers share DDP's buckets,
-    the loss scale and the clipping norm. ``options`` name the topology before the switch.
+    With several optimizers, All-Reduce starts for all of them when the first reaches ``switch_step``, since
+    they share DDP's buckets, the loss scale and the clipping norm. ``options`` gives the topology of the
+    gossip phase.
     """
 
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]], switch_step: int) -> None:
@@ -96,8 +97,8 @@ class SwitchHandler(GossipHandler, AllReduceHandler):
         return super().keeps_replicas_equal(optimizer) or gossip(optimizer).step >= self._switch_step
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
-        """Restore the quantization residuals, and share the loss scale again, since the checkpoint may be
-        from before the switch to All-Reduce.
+        """Restore the quantization residuals from a checkpoint, and have the workers agree on one GradScaler
+        scale again. The checkpoint may be from the gossip phase, in which each has its own.
         """
         self._scale_is_shared = False
         super().load_state_dict(state)

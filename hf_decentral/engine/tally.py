@@ -24,9 +24,9 @@ class TrafficCounters(NamedTuple):
     """A process's cumulative bytes sent and seconds waited, read after each optimizer step.
 
     Attributes:
-        sent_bytes: to the remote workers, so far.
-        waited_seconds: so far; None if that cannot be measured.
-        ddp_share: the multiple of its gradients that this process would send to remote workers under DDP.
+        sent_bytes: the bytes sent to remote workers so far.
+        waited_seconds: the time spent waiting for communication; None if it cannot be measured.
+        ddp_share: the bytes that plain DDP would send to remote workers, per byte of gradients.
         averaged_bytes: the part of ``sent_bytes`` that served to take the mean of all replicas.
     """
 
@@ -69,11 +69,12 @@ class StepStatistics:
     run. It never communicates, and outlives the handler that feeds it.
 
     Attributes:
-        remote: the workers whose traffic counts; None until a report begins, and nothing is counted.
-        ring_leaves: whether this worker's successor in DDP's ring All-Reduce is remote.
+        remote: the workers to which sent bytes are counted; None, which turns counting off, until a report
+            begins.
+        ring_leaves: whether the next worker in DDP's All-Reduce ring is one of ``remote``.
         link: the bandwidth between hosts, measured before training.
-        faults: the host losses of fault-tolerant training; otherwise None.
-        others: in fault-tolerant training, the other live hosts' ``compute_seconds`` by slot.
+        faults: the counts of lost and joined hosts; None outside fault-tolerant training.
+        others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
     """
 
     def __init__(self) -> None:

@@ -20,7 +20,8 @@ _CLOSE_SECONDS = 1.0
 class BackgroundThread:
     """A thread that runs jobs in order.
 
-    It is a daemon, so that a process that ends with an error does not stay until a wait's deadline.
+    It is a daemon thread, so that a job that is blocked on the network cannot keep a failed process from
+    exiting.
     """
 
     def __init__(self) -> None:
@@ -86,7 +87,7 @@ def run_on_side_stream(work: Callable[[], T], lane: int | None = None) -> Callab
     """Queue a function's kernels and NCCL calls on a side stream, after those of the current stream.
 
     Args:
-        lane: selects the side stream. Each number has its own; None is the one that gossip uses.
+        lane: the index of the side stream to use; None selects the stream on which gossip communicates.
 
     Returns:
         A function that makes its caller's stream wait for the work and returns the result.

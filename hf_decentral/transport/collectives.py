@@ -47,8 +47,10 @@ class CollectiveKind(Enum):
 
 
 class Exchange(NamedTuple):
-    """A request to run one collective (``hop``) on a tensor. ``kept`` are temporary tensors whose memory must
-    stay valid for the code that runs after the collective.
+    """A request to run one scatter or gather on a tensor, as a step of a quantized All-Reduce.
+
+    ``hop`` is the kind of collective. ``kept`` holds temporary tensors that must stay allocated until the
+    code after the collective has used them.
     """
 
     hop: CollectiveKind
@@ -81,13 +83,15 @@ class CollectivePipeline:
     each other and with the backward pass.
 
     Args:
-        groups: one for each kind of collective that the reductions use; :meth:`close` destroys them.
-        waiter: holds the deadline, and names a lost worker.
+        groups: one process group for each kind of collective that the reductions use; :meth:`close` destroys
+            them.
+        waiter: the helper that waits with a timeout, and reports which worker did not answer.
         peers: the other workers.
 
     Attributes:
         position: this worker's host, and its place in that host.
-        partners: the workers that get ``sent_bytes``, in equal parts.
+        partners: the workers on other hosts that this one sends to; each gets an equal share of
+            ``sent_bytes``.
     """
 
     def __init__(
@@ -143,7 +147,9 @@ class CollectivePipeline:
         return self._waiter.seconds
 
     def connect(self, like: Tensor) -> None:
-        """Let NCCL create its communicators now, not in backward beside other collectives. Collective."""
+        """Make NCCL create its communicators now. It would otherwise do so on first use, during backward,
+        while other collectives are running. Collective.
+        """
         if like.is_cuda:
             with self._waiter.translate_errors(self._peers, -1):
                 for group in self._groups.values():
@@ -152,7 +158,7 @@ class CollectivePipeline:
                     dist.all_to_all_single(received, sent, group=group)
 
     def submit(self, steps: Steps, like: Tensor) -> None:
-        """Start one reduction in the background; all workers must submit in the same order.
+        """Start averaging one gradient chunk in the background; all workers must submit in the same order.
 
         ``steps`` is a generator that yields the collectives to run, on tensors on the device of ``like``.
         """
@@ -195,7 +201,7 @@ class CollectivePipeline:
             torch.cuda.current_stream().synchronize()
 
     def close(self) -> None:
-        """End the threads and destroy the groups. Collective."""
+        """Stop the pipeline's background threads and destroy its process groups. Collective."""
         for thread in self._threads:
             thread.close()
         self._waiter.close()
@@ -234,12 +240,14 @@ class CollectivePipeline:
         self._sent[hop] += received.nbytes // members * (members - 1)
         return _PendingCollective(exchange._replace(tensor=tensor), received, work)
 
-    def _wait_for_collective(self, flight: _PendingCollective) -> Tensor:
-        self._waiter.wait([(self._peers, flight.work)], -1)
-        if flight.received.is_cuda:  # they were allocated on the stream before, which must not reuse them yet
-            for tensor in (flight.received, flight.exchange.tensor, *flight.exchange.kept):
+    def _wait_for_collective(self, pending: _PendingCollective) -> Tensor:
+        self._waiter.wait([(self._peers, pending.work)], -1)
+        if (
+            pending.received.is_cuda
+        ):  # they were allocated on the stream before, which must not reuse them yet
+            for tensor in (pending.received, pending.exchange.tensor, *pending.exchange.kept):
                 tensor.record_stream(torch.cuda.current_stream())
-        return flight.received
+        return pending.received
 
 
 def simulate_collectives(workers: Sequence[Steps]) -> None:

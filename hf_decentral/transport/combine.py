@@ -35,7 +35,7 @@ class WeightedSumCalculator:
         Args:
             terms: flat vectors in ascending order of their senders. Those that are not ``out`` serve as
                 scratch space, and are overwritten.
-            out: of the same length; either one of the terms or other memory.
+            out: the result vector, of the same length; it may be one of ``terms``.
         """
         if out.dtype in HALF_DTYPES:
             return (self._sum_in_float32_chunks if out.is_cpu else self._sum_in_float32)(terms, weights, out)
@@ -70,8 +70,8 @@ class WeightedSumCalculator:
 
     @staticmethod
     def _sum_in_float32(terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) -> Tensor:
-        """Write the weighted sum of half-precision ``terms`` to ``out``, accumulating in float32 with one
-        accelerator kernel per term, which rounds all elements alike.
+        """Write the weighted sum of half-precision ``terms`` to ``out``, accumulating in float32. One
+        accelerator kernel adds each whole term, so that all elements are rounded the same way.
         """
         total = _get_zero_tensor(out.device)
         for k, (term, weight) in enumerate(zip(terms[:-1], weights, strict=False)):
@@ -103,8 +103,8 @@ def sum_decoded_messages(
 
 
 def _sum_in_order(terms: Sequence[Tensor], out: Tensor) -> Tensor:
-    """Sum ``terms`` from first to last into ``out``, which may be one of them; the rounding is the same
-    whichever it is.
+    """Add up ``terms`` from first to last, and write the sum to ``out``. ``out`` may be any of the terms
+    without changing the rounding.
     """
     own = next((k for k, term in enumerate(terms) if term is out), None)
     if own is None:

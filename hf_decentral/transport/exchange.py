@@ -35,9 +35,9 @@ class Pending:
     """A handle to a gossip exchange that has started, used like a future.
 
     Args:
-        round: the round that it belongs to.
-        arrive: waits until all messages have arrived.
-        answer: then returns the weighted sums.
+        round: the gossip round that the exchange belongs to.
+        arrive: a function that waits until all messages have arrived.
+        answer: a function that returns the weighted sums of the received payloads, called after ``arrive``.
     """
 
     def __init__(self, round: Round, arrive: Callable[[], None], answer: Callable[[], Tensor]) -> None:
@@ -63,7 +63,8 @@ class DeadlineWaiter:
     """Waits for torch.distributed operations with a deadline, measures the time waited, and raises an error
     that names the worker that did not answer.
 
-    A watcher thread reports long waits to the other workers; a healthy step reports nothing.
+    During a long wait, a background thread tells the other workers that this one is alive and whom it waits
+    for.
     """
 
     def __init__(self, notes: StatusNotes, deadline_seconds: float, timed: bool) -> None:
@@ -113,7 +114,7 @@ class DeadlineWaiter:
     def wait(self, waits: Waits, round: int, nccl: bool = False) -> None:
         """Wait for torch.distributed work handles in order, and raise :class:`PeerLost` if one fails.
 
-        With ``nccl`` no timeout is passed, since that would block the host.
+        Set ``nccl`` for NCCL handles. They are waited for without a timeout, since one would block the CPU.
         """
         for peers, work in waits:
             with record_function("hf_decentral: wait"), self.translate_errors(peers, round):
@@ -123,8 +124,10 @@ class DeadlineWaiter:
                     work.wait()
 
     def join(self, result: Callable[..., T], others: tuple[int, ...]) -> T:
-        """Wait for a background job and return its result. The job's operations have their own deadline, so
-        this wait times out only after :meth:`shorten_deadline`.
+        """Wait for a background job and return its result.
+
+        The job's own communication times out by itself, so this wait has no timeout unless
+        :meth:`shorten_deadline` has set one.
         """
         self._check_not_forked()
         began = time.perf_counter()
@@ -155,7 +158,7 @@ class DeadlineWaiter:
             self._seconds += before.elapsed_time(after) / 1000
 
     def shorten_deadline(self, seconds: float) -> None:
-        """Make all waits fail ``seconds`` from now."""
+        """Make current and future waits for other workers time out ``seconds`` from now."""
         self._end_time = time.perf_counter() + seconds
 
     def _get_seconds_left(self) -> float:

@@ -34,17 +34,17 @@ _owned: list[tuple[ref[Any], list[ref[Any]]]] = []  # owners and their groups, i
 
 @dataclass(frozen=True)
 class TransportGroups:
-    """The process groups that a :class:`Processes` transport communicates on. Releasing the transport
-    destroys all but ``shared``.
+    """The process groups on which the multi-process transport (:class:`Processes`) communicates. Releasing
+    the transport destroys all but ``shared``.
 
-    An NCCL communicator takes GPU memory, so only the rounds get one, unless gloo cannot connect.
+    To save GPU memory, only ``rounds`` gets an NCCL communicator. The others use gloo if it can connect.
 
     Attributes:
         layout: which rank belongs to which worker.
-        rounds: all workers, for the rounds; None until a topology is prepared.
-        calls: all workers, for blocking collectives; separate, so that a stray one cannot match a round.
-        shards: this worker's processes; None if there is only one.
-        new_group: returns a new group of some workers, or None on the others. Collective.
+        rounds: the group of all workers for gossip messages; None until a topology is prepared.
+        calls: a second group of all workers, which keeps blocking collectives apart from gossip messages.
+        shards: the group of the processes that share this worker's sharded model; None if it is unsharded.
+        new_group: a collective function that creates a group of the given workers; non-members get None.
         shared: the script's own group of all workers, for the GPU tensors of blocking collectives; None if
             ``calls`` sends them.
     """
@@ -63,8 +63,8 @@ class TransportGroups:
         """Create a transport's process groups over all ranks, and return them. Collective.
 
         Args:
-            mesh: the axis from which ``layout`` was made.
-            rounds: False leaves that group out.
+            mesh: the device mesh axis that runs across the workers, from which ``layout`` was made.
+            rounds: whether to create the group for gossip messages too.
         """
         backend, all_workers = add_gloo_backend(), range(len(layout.workers))
         config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1
@@ -84,8 +84,10 @@ class TransportGroups:
 
 
 def add_gloo_backend() -> str | None:
-    """Return a backend string that adds gloo for CPU tensors to the default backend; None if that already
-    handles CPU tensors, or gloo cannot connect. Collective.
+    """Return a backend string such as ``"cpu:gloo,cuda:nccl"``, which adds gloo to the default backend.
+    Collective.
+
+    Return None if the default backend already handles CPU tensors, or if gloo cannot connect.
 
     Over gloo, small messages neither stall the GPU nor need an NCCL communicator. It also sends parameters
     that are offloaded to the CPU.

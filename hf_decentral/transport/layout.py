@@ -23,7 +23,8 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class ShardLayout:
-    """Which rank holds which shard of which worker, under FSDP2 or tensor parallelism.
+    """Maps ranks to workers (model replicas) and model shards, where FSDP2 or tensor parallelism spreads each
+    worker over several processes.
 
     Attributes:
         ranks: for each shard, the ranks that hold it, in the order of their workers.
@@ -74,7 +75,7 @@ class ShardLayout:
 
     @property
     def workers(self) -> tuple[tuple[int, ...], ...]:
-        """The ranks of each worker."""
+        """For each worker (model replica), the ranks of the processes that hold its shards."""
         return tuple(zip(*self.ranks, strict=True))
 
     def new_group(

@@ -96,7 +96,7 @@ class StatusNotes:
             worker = min(steps)
             error = _make_worker_ended_error(worker, steps[worker], self._me, round)
         elif not lost and len(set(rounds.values())) > 1:
-            error = _make_different_waits_error(rounds, round)
+            error = _make_deadlock_error(rounds, round)
         else:
             error = _make_worker_lost_error(lost or sorted(suspects), self._me, round, cause)
         with suppress(RuntimeError):  # the first worker that has an error shows it in full
@@ -109,7 +109,7 @@ class StatusNotes:
         failure or a wait to the workers that it blames in turn.
 
         Returns:
-            The silent workers, and those that have posted a note, including this one.
+            The workers that have posted no status, and those that have posted one (including this worker).
         """
         until = time.monotonic() + _PATIENCE_SECONDS
         first: dict[int, str] = {}
@@ -134,8 +134,8 @@ class StatusNotes:
     def _read_blamed_workers(self, worker: int, first_seen: dict[int, str]) -> str | None:
         """Return the comma-separated workers that ``worker`` blames or waits for; None if it is silent.
 
-        A killed worker's waiting status stays in the store, so that status counts only if it differs from the
-        one first read, which ``first_seen`` records.
+        A killed worker leaves its last waiting status in the store, while a live one keeps updating it. So a
+        waiting status counts only if it has changed since the first read, which ``first_seen`` records.
         """
         if (suspects := self._read_status(_FAILED, worker)) is not None:
             return suspects
@@ -190,8 +190,10 @@ def _make_worker_ended_error(ended_worker: int, steps: int, waiting_worker: int,
     )
 
 
-def _make_different_waits_error(rounds: dict[int, int], round: int) -> PeerLost:
-    """Return the error for workers that are all alive but wait for different things."""
+def _make_deadlock_error(rounds: dict[int, int], round: int) -> PeerLost:
+    """Return the error for a deadlock: all workers are alive, but they wait in different gossip rounds or
+    collectives.
+    """
     parts = []
     for number in sorted(set(rounds.values()), reverse=True):
         workers = [worker for worker, other in sorted(rounds.items()) if other == number]

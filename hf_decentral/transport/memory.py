@@ -35,8 +35,8 @@ class Memory:
         self._shards: dict[str, dict[int, ShardAssignment]] = {}
 
     def prepare(self, topology: Topology) -> None:
-        """Record which of a topology's rounds real workers would split into one shard per worker of a host,
-        so that the simulated traffic is counted correctly.
+        """Prepare to count a topology's simulated traffic, by finding its hierarchical rounds. In those, each
+        real worker sends only a slice of the payload to the other host.
         """
         self._shards.update(find_sharded_rounds(topology))
 
@@ -58,7 +58,9 @@ class Memory:
         return Pending(request.round, lambda: None, partial(self._compute_weighted_sums, request, buffer))
 
     def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
-        """Return a function that runs the work when its result is first needed."""
+        """Defer ``work``: return a function that runs it when its result is first needed. The in-process
+        transport has no background thread.
+        """
         return cache(work)
 
     def average_(self, tensor: Tensor) -> Tensor:
@@ -66,22 +68,22 @@ class Memory:
         return tensor.copy_(tensor.mean(0, keepdim=True).expand_as(tensor))
 
     def broadcast_(self, tensor: Tensor) -> Tensor:
-        """Return the tensor unchanged, since worker 0 is in this process."""
+        """Broadcast worker 0's tensor; all workers are in this process, so return it unchanged."""
         return tensor
 
     def gather(self, value: Any) -> list[Any]:
-        """Return ``[value]``, since there is only one process."""
+        """Gather a value from all processes; this transport has only one, so return ``[value]``."""
         return [value]
 
     def gather_shards(self, value: T) -> list[T]:
-        """Return ``[value]``, since no worker is sharded."""
+        """Gather a value from a model's shards; simulated workers have only one, so return ``[value]``."""
         return [value]
 
     def shorten_deadline(self, seconds: float) -> None:
-        """Do nothing, since this transport never waits."""
+        """Ignore the new timeout, since the in-process transport never waits for another process."""
 
     def close(self, step: int) -> None:
-        """Do nothing, since there is no other process to notify."""
+        """Skip announcing the end of training, since there is no other process to notify."""
 
     def release(self) -> None:
         """Do nothing, since there are no threads or process groups to free."""

@@ -54,8 +54,8 @@ Place = tuple[str, str]
 
 
 class _RoundPeers(NamedTuple):
-    """The workers that this worker receives from and sends to in a gossip round, and the group with which it
-    takes a plain mean, if any.
+    """This worker's peers in one gossip round: whom it receives from and sends to, and the group with which
+    it takes an unweighted mean, if any.
     """
 
     senders: tuple[int, ...]
@@ -120,11 +120,11 @@ class Processes:
         deadline_seconds: longest wait for an exchange.
         mesh: the device mesh axis that runs across the workers; by default each process is a worker.
         groups: process groups to use instead of ``mesh``; by default new ones.
-        rounds: if False, create the group for rounds only when a topology is prepared.
+        rounds: whether to create the process group for gossip now, rather than in :meth:`prepare`.
 
     Attributes:
-        sent_to: the bytes of ``sent_bytes``, by the worker that received them.
-        averaged_to: the same for :meth:`average_`, which ``sent_bytes`` leaves out.
+        sent_to: the gossip bytes sent to each worker; they add up to ``sent_bytes``.
+        averaged_to: the bytes that :meth:`average_` sent to each worker; not included in ``sent_bytes``.
 
     Raises:
         ParameterError: a mesh that does not divide the processes into workers.
@@ -167,7 +167,7 @@ class Processes:
         return self._waiter.seconds
 
     @property
-    def _open_groups(self) -> TransportGroups:
+    def _process_groups(self) -> TransportGroups:
         if self._owned_groups is None:
             raise LaunchError(
                 "an exchange was asked of a transport that was released",
@@ -177,7 +177,7 @@ class Processes:
         return self._owned_groups
 
     def _set_gossip_process_group(self, group: Any) -> None:
-        self._owned_groups = replace(self._open_groups, rounds=group)
+        self._owned_groups = replace(self._process_groups, rounds=group)
         self._groups[tuple(range(self.workers))] = group
         if self._nccl:
             # NCCL connects a group in its first call, which could hang if only some pairs took part.
@@ -187,10 +187,11 @@ class Processes:
     def prepare(self, topology: Topology) -> None:
         """Create the process groups that a topology's gossip rounds need. Collective.
 
-        Each set of three or more workers that take a mean gets one, unless they send shards point to point.
+        Three or more workers that average among themselves get a group for an All-Reduce. Hierarchical rounds
+        need none, since they send point to point.
         """
-        if self._open_groups.rounds is None:
-            self._set_gossip_process_group(self._open_groups.new_group(range(self.workers)))
+        if self._process_groups.rounds is None:
+            self._set_gossip_process_group(self._process_groups.new_group(range(self.workers)))
         for phase in topology.phases:
             self.prepare(phase)
         if topology.period is None:
@@ -198,12 +199,12 @@ class Processes:
         shards = find_sharded_rounds(topology)
         self._shards.update({key: who[self.local[0]] for key, who in shards.items() if self.local[0] in who})
         for round in topology.rounds():
-            self._peers[round.key] = self._find_peers(round)
+            self._peers[round.key] = self._find_round_peers(round)
             for group in round.groups or ():
                 if len(group) > 2 and group not in self._groups and group[0] not in shards.get(round.key, ()):
-                    self._groups[group] = self._open_groups.new_group(group)
+                    self._groups[group] = self._process_groups.new_group(group)
 
-    def _find_peers(self, round: Round) -> _RoundPeers:
+    def _find_round_peers(self, round: Round) -> _RoundPeers:
         me = self.local[0]
         return _RoundPeers(
             round.senders(me), round.receivers(me), next((g for g in round.groups or () if me in g), ())
@@ -214,7 +215,7 @@ class Processes:
         the former name of ``bucket``.
         """
         round, bucket = request.round, bucket if lane is None else lane
-        peers = (self._peers and self._peers.get(round.key)) or self._find_peers(round)
+        peers = (self._peers and self._peers.get(round.key)) or self._find_round_peers(round)
         if not peers.senders and not peers.receivers:
             return Pending(round, lambda: None, partial(copy_own_payload, request))
         if self._shards and round.key in self._shards and request.codec is None:
@@ -304,7 +305,7 @@ class Processes:
         with self._counter_lock:
             for j, box in outbox:
                 self.sent_to[j] += box.nbytes
-        group, on_gpu = self._open_groups.rounds, calls[0][1].is_cuda
+        group, on_gpu = self._process_groups.rounds, calls[0][1].is_cuda
         if on_gpu and get_backend(torch.device("cuda"), group) == _CPU_BACKEND:
             raise LaunchError(
                 "the parameters are on a GPU, and the backend is gloo",
@@ -319,11 +320,11 @@ class Processes:
 
     def _wait_for_work(self, waits: Waits, step: int, like: Tensor) -> None:
         if self._nccl and like.is_cuda:
-            self._run_stream_wait(partial(self._waiter.wait, waits, step, nccl=True))
+            self._run_and_time_stream_wait(partial(self._waiter.wait, waits, step, nccl=True))
         else:
             self._waiter.wait(waits, step)
 
-    def _run_stream_wait(self, wait: Callable[[], T]) -> T:
+    def _run_and_time_stream_wait(self, wait: Callable[[], T]) -> T:
         """Call ``wait``, which makes the current CUDA stream wait for communication, and count that as
         waiting time unless the current stream is gossip's own side stream.
         """
@@ -345,7 +346,7 @@ class Processes:
         CUDA side stream if NCCL sends tensors on the device of ``like``, and otherwise on a thread.
         """
         if self._nccl and (like is None or like.is_cuda):
-            return partial(self._run_stream_wait, run_on_side_stream(work))
+            return partial(self._run_and_time_stream_wait, run_on_side_stream(work))
         return partial(self._waiter.join, self._background.begin(work), self._list_other_workers())
 
     def average_(self, tensor: Tensor) -> Tensor:
@@ -361,14 +362,14 @@ class Processes:
         return tensor
 
     def _run_collective(self, collective: Callable[..., object], tensor: Tensor) -> None:
-        group = self._open_groups.calls
+        group = self._process_groups.calls
         if tensor.is_cpu and not get_backend(tensor.device, group):
             raise LaunchError(
                 f"a parameter or buffer is on the CPU, and the backend is {dist.get_backend_config(group)}",
                 "CPU tensors need gloo, which could not connect the workers",
                 "set GLOO_SOCKET_IFNAME to the network interface on every host, or keep the model on the GPU",
             )
-        if tensor.is_cuda and self._open_groups.shared is not None:
+        if tensor.is_cuda and self._process_groups.shared is not None:
             group = self._get_user_process_group(tensor)
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             collective(tensor, group=group)
@@ -378,8 +379,8 @@ class Processes:
     def _get_user_process_group(self, tensor: Tensor) -> Any:
         """Return the training script's own process group, for a blocking collective on a GPU tensor.
 
-        It first checks that all workers are about to send a tensor of the same size and dtype, so that none
-        is still in one of the script's collectives.
+        The script may be using that group too. So this first checks that all workers have arrived here, with
+        tensors of the same size and dtype.
         """
         own = f"{tensor.numel()} elements of {tensor.dtype}"
         if others := {worker: sent for worker, sent in enumerate(self.gather(own)) if sent != own}:
@@ -389,13 +390,13 @@ class Processes:
                 "all workers make the same collective calls in the same order",
                 "evaluate, save and average on every worker, not only on the main one",
             )
-        return self._open_groups.shared
+        return self._process_groups.shared
 
     def gather(self, value: Any) -> list[Any]:
         """Gather a Python value from all the workers; with sharded models, among the processes that hold the
         same shard. Collective.
         """
-        group = self._open_groups.calls
+        group = self._process_groups.calls
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             return gather(value, group)
 
@@ -403,7 +404,7 @@ class Processes:
         """Gather a Python value from all the processes that share this worker's sharded model. Collective
         among them.
         """
-        if (group := self._open_groups.shards) is None:
+        if (group := self._process_groups.shards) is None:
             return [value]
         with self._waiter.translate_errors(self.local, -1):
             return gather(value, group)
@@ -414,14 +415,17 @@ class Processes:
         return self._notes.explain(self._list_other_workers(), -1, describe_cause(error))
 
     def shorten_deadline(self, seconds: float) -> None:
-        """Make waits fail ``seconds`` from now. NCCL's are unaffected: they never block the host."""
+        """Make waits for other workers time out ``seconds`` from now. NCCL waits are unaffected, since they
+        never block the CPU.
+        """
         self._waiter.shorten_deadline(seconds)
 
     def interrupt(self) -> None:
         """Abort all gossip exchanges over gloo, on this worker and its neighbours; blocking collectives such
         as :meth:`gather` keep working.
 
-        Any thread may call it. gloo cannot cancel, but it closes a group's connections when a wait times out.
+        Any thread may call it. gloo cannot cancel an operation, so this forces a timeout, which closes the
+        group's connections.
         """
         self.shorten_deadline(0.0)  # a wait for a message that is half sent does not notice the closing
         for members, group in list(self._groups.items()):
@@ -454,7 +458,7 @@ def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Processes:
     """Open a torch.distributed transport, and destroy the unused process groups of earlier training runs in
     this process. Collective.
 
-    It gets a group for rounds only when a topology is prepared on it.
+    The process group for gossip messages is created later, by the transport's ``prepare(topology)``.
     """
     transport = track_groups(partial(Processes, comm_timeout, mesh, rounds=False))
     destroy_unused_groups(partial(gather_processes, transport))

@@ -18,7 +18,9 @@ Swap = Callable[[int, Messages, Messages], None]
 
 
 def compute_shard_length(elements: int, workers: int) -> int:
-    """Return the number of elements in each worker's shard; the last shards may be shorter."""
+    """Return the length of each slice when a vector of ``elements`` is split among ``workers``; the last
+    slices may be shorter.
+    """
     return -(-elements // workers)
 
 
@@ -40,8 +42,9 @@ def average_shards(
     Args:
         payload: the flat vector to average; only read.
         local_rank: this worker's index in its host.
-        buffer: ``[(m + 1) * size]`` for ``m`` workers per host and shards of ``size`` elements. The first
-            ``m`` slots receive from this host and end as the average; the last receives from the other.
+        buffer: scratch space for ``m + 1`` shards, where ``m`` is the number of workers per host. The first
+            ``m`` receive from this host's workers and finally hold the average; the last receives from the
+            other host.
     """
     inside = shards.inside
     size = compute_shard_length(len(payload), len(inside))

@@ -61,7 +61,7 @@ class Stopwatch:
 def read_clock(device: torch.device) -> float:
     """Return the host's clock in seconds, once the device's current stream has finished its work.
 
-    An exchange on another stream continues, as it does between two steps.
+    Other streams are not synchronized, so background communication keeps running as it does in training.
     """
     if device.type in DEVICES_WITH_STREAMS:
         torch.get_device_module(device).current_stream(device).synchronize()

@@ -45,7 +45,7 @@ class Transport(Protocol):
         workers: number of workers of the whole run.
         local: the workers of this process; row ``k`` of a payload belongs to worker ``local[k]``.
         shard_group: the ranks over which this worker's model is sharded.
-        sent_bytes: what each worker of this process has sent so far, on average, in bytes.
+        sent_bytes: the bytes sent so far, averaged over the workers of this process.
     """
 
     workers: int
@@ -64,7 +64,7 @@ class Transport(Protocol):
         """Start sending a payload to the neighbours, and return a handle to wait for.
 
         Args:
-            request: what to send along which round.
+            request: the payload, and the gossip round that says who receives it.
             step: the round's number, which separates the messages of different rounds.
             bucket: the bucket's index, which separates the messages of different buckets.
         """
@@ -96,7 +96,9 @@ class Transport(Protocol):
         """
 
     def shorten_deadline(self, seconds: float) -> None:
-        """Make exchanges fail that have not arrived ``seconds`` from now, because this process is ending."""
+        """Make pending exchanges time out ``seconds`` from now, so that a process that is shutting down does
+        not wait for long.
+        """
 
     def close(self, step: int) -> None:
         """Tell the other workers that this process ends normally after ``step`` steps."""
