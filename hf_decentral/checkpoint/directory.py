@@ -84,8 +84,8 @@ class CheckpointDir:
     def recover(self, rank: int, gather: Gather, only: str | None = None) -> None:
         """Restore the checkpoints that a killed process was overwriting, from their backups. Collective.
 
-        The new version is kept only if it was committed on every disk. ``only`` restricts this to the
-        checkpoint folder of that name.
+        If the interrupted save had completed on every disk, the new checkpoint is kept instead. Pass a folder
+        name as ``only`` to recover just that checkpoint.
         """
         own = [
             (path.name, in_place)
@@ -129,8 +129,8 @@ class CheckpointDir:
     ) -> None:
         """Delete the oldest checkpoints until ``limit`` remain; None keeps all.
 
-        These are kept even beyond the limit: the latest, the latest without NaN or infinite weights, the
-        latest such one that holds the workers' averaged weights, and ``best``.
+        Up to four are kept even beyond the limit: ``best``, the latest, the latest with finite weights, and
+        the latest with finite weights that were averaged over the workers.
 
         Args:
             candidates: the checkpoints to consider, oldest first. Default: all, by number.

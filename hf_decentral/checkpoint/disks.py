@@ -22,9 +22,10 @@ logger = logging.getLogger(__name__)
 def find_writer_ranks(folder: Path, rank: int, gather: Gather, name: str = "") -> list[int]:
     """Create ``folder``, and return the ranks that write to it: the lowest on each disk. Collective.
 
-    Paths and host names do not show who shares a disk, so each process leaves a marker file in the folder and
-    looks for those of the others. ``name`` is the entry to be created in ``folder``; processes that pass
-    different names get separate writers.
+    To learn who shares a disk, each process leaves a marker file in the folder and looks for the others'.
+    Paths and host names do not show it.
+
+    ``name`` is the file or subfolder about to be written. Each distinct name gets its own writers.
     """
     prefix = f".disk-{gather(uuid.uuid4().hex)[0]}-{zlib.crc32(os.fsencode(name))}-"
     marker = folder / f"{prefix}{rank}"

@@ -78,7 +78,7 @@ def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple
 
 
 def describe_load_failure(folder: Path) -> tuple[str, str, str]:
-    """Return the problem, expectation and advice of the error for an unreadable checkpoint."""
+    """Return the error text for an unreadable checkpoint: the problem, what was expected, and the fix."""
     return (
         f"the checkpoint {folder} cannot be loaded",
         "expected a complete folder from this run's save_state() or Trainer; nothing was loaded, on any "
@@ -152,7 +152,10 @@ class CheckpointWriter:
             self._delete_previous_checkpoint()
 
     def discard_new_checkpoint(self) -> None:
-        """Delete the new checkpoint if the old one's backup exists, so that :meth:`recover` restores it."""
+        """Undo an overwrite: delete the new checkpoint, so that :meth:`recover` restores the old one.
+
+        It does nothing if there is no backup of an old one.
+        """
         if self._previous.exists():
             (self.target / MANIFEST).unlink(missing_ok=True)
             shutil.rmtree(self.target, ignore_errors=True)
@@ -309,14 +312,17 @@ def remove_stale_manifest(folder: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def was_interrupted(folder: Path) -> bool:
+def was_save_interrupted(folder: Path) -> bool:
     """Return whether a save to this folder began but never finished, leaving its marker file behind."""
     return any(folder.glob("[0-9a-f]" * 32))
 
 
 def needs_manifest(folder: Path) -> bool:
-    """Return whether this package wrote to a checkpoint, which is then complete only with a manifest."""
-    return has_manifest(folder) or was_interrupted(folder) or any(folder.glob("decentral_worker_*.pt"))
+    """Return whether hf_decentral, rather than the stock Trainer alone, wrote to this checkpoint.
+
+    Such a checkpoint is complete only if it has a manifest, the file that a save writes last.
+    """
+    return has_manifest(folder) or was_save_interrupted(folder) or any(folder.glob("decentral_worker_*.pt"))
 
 
 def is_complete(folder: Path) -> bool:

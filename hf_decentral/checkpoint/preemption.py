@@ -35,7 +35,7 @@ _NEVER = -1  # the answer of a process that has left its training loop
 
 
 class Preempted(SystemExit):
-    """Training was saved and stopped by a signal. The exit status is 128 plus its number."""
+    """Raised to exit once a stop signal's checkpoint is saved. The status is 128 plus the signal number."""
 
 
 class Interrupted(Preempted, KeyboardInterrupt):
@@ -158,17 +158,17 @@ class StopSignalCoordinator:
 
     def _coordinate_stop(self, store: Any) -> None:
         """Agree with all ranks on the step to stop at, then abort communication that delays it too long."""
-        self._agree_on_last_step(store)
+        self._agree_on_stop_step(store)
         if self._stop_step != _NEVER and not self._ending.wait(_get_timeout_after_signal()):
             while not self._ending.wait(_POLL_SECONDS):
                 last_round.abort_slow_exchanges(_WAIT_SECONDS)
 
-    def _agree_on_last_step(self, store: Any) -> None:
+    def _agree_on_stop_step(self, store: Any) -> None:
         """Wait for a stop signal on any rank, then agree through ``store`` on the step to stop at."""
         try:
             while not (self.closed or self.signals.received or store.check([self._key])):
                 self._wake.wait(_POLL_SECONDS)
-            if not (self.closed or self.signals.received) and self._choose_last_step(store.get(self._key)):
+            if not (self.closed or self.signals.received) and self._choose_stop_step(store.get(self._key)):
                 return  # another process has finished, and may take the store with it
             with self._lock:
                 self._answered = True
@@ -177,7 +177,7 @@ class StopSignalCoordinator:
             deadline = time.monotonic() + _ANSWER_SECONDS
             while (
                 not self.closed
-                and not self._choose_last_step(store.get(self._key))
+                and not self._choose_stop_step(store.get(self._key))
                 and time.monotonic() < deadline
             ):
                 time.sleep(_POLL_SECONDS / 5)
@@ -186,9 +186,12 @@ class StopSignalCoordinator:
         finally:
             self._decided.set()
 
-    def _choose_last_step(self, text: bytes) -> bool:
-        """Set the step to stop at to the highest that a rank reports; return False if some have not yet."""
-        answers = [tuple(map(int, answer.split(b","))) for answer in text.split()]
+    def _choose_stop_step(self, rank_reports: bytes) -> bool:
+        """Choose the highest step that any rank reported as the step at which all stop.
+
+        Returns False, without choosing, while a rank's report is missing.
+        """
+        answers = [tuple(map(int, answer.split(b","))) for answer in rank_reports.split()]
         steps = {rank: step for rank, step, _ in answers}
         if _NEVER not in steps.values():
             self._missing = tuple(rank for rank in range(self._size) if rank not in steps)
@@ -229,7 +232,7 @@ class LoopSignalHandler:
     def make_save_function(
         self, save: str | os.PathLike[str] | Callable[[], object] | None
     ) -> Callable[[], object]:
-        """Return a function that saves a checkpoint; ``save`` is one already, or a ``save_state`` folder."""
+        """Return a function that saves a checkpoint, given either such a function or a folder to save to."""
         return save if callable(save) else partial(self._accelerator.save_state, save)
 
     def _end_training(self, original: Callable[[], None]) -> None:

@@ -24,14 +24,14 @@ class StepProgress:
         self._done = 0
         self._loaded: int | None = None
 
-    def get_first_step(self, given: int | None, total: int, announce: bool) -> int:
-        """Return the step to start at: ``given``, else that of a newly loaded checkpoint, else 0."""
+    def get_first_step(self, start: int | None, total_steps: int, announce: bool) -> int:
+        """Return the step at which the training loop starts: ``start``, a just loaded checkpoint's, or 0."""
         loaded, self._loaded = self._loaded, None
-        if given is not None or loaded is None:
-            return given or 0
+        if start is not None or loaded is None:
+            return start or 0
         if announce and loaded:
             message = "The checkpoint is at step %d, so %d of %d steps remain; start=0 restarts the count."
-            logger.warning(message, loaded, max(0, total - loaded), total)
+            logger.warning(message, loaded, max(0, total_steps - loaded), total_steps)
         elif announce:
             logger.warning("The checkpoint holds no step, so the loop counts from 0; start= sets another.")
         return loaded

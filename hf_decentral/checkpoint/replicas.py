@@ -56,7 +56,11 @@ def must_save_without_averaging(handler: SyncHandler) -> bool:
 
 
 def describe_shard_layout(model: nn.Module) -> State:
-    """Return which of a model's tensors are never averaged, and which shards this process holds."""
+    """Return what is needed to average this process's saved weights with the others' later.
+
+    ``"private"`` lists the tensors that each worker keeps to itself. ``"cuts"`` gives, for each sharded
+    tensor, the ``(dimension, shard index, shard count)`` of this process's slice.
+    """
     tensors = {name: t for name, t in model.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
     cuts = {
         name: [
@@ -106,9 +110,12 @@ def read_averaged_weights(folder: Path, handler: SyncHandler, accelerator: Accel
     everywhere = all(len(files) == len(names) for files in seen)
     own = [k for k in here if everywhere or readers[k] == accelerator.process_index]
 
-    def add_files() -> list[_WeightSum]:
+    def add_files() -> list[_StateDictAverager]:
         first = _read_verified_worker_state(folder, manifest, min(here, default=0))
-        sums = [_WeightSum(*model, manifest) for model in zip(first["models"], first["layouts"], strict=True)]
+        sums = [
+            _StateDictAverager(*model, manifest)
+            for model in zip(first["models"], first["layouts"], strict=True)
+        ]
         for k in own:
             state = first if k == here[0] else _read_verified_worker_state(folder, manifest, k)
             for total, values, layout in zip(sums, state["models"], state["layouts"], strict=True):
@@ -138,7 +145,7 @@ def load_memory_mapped(path: Path) -> State:
     return state
 
 
-class _WeightSum:
+class _StateDictAverager:
     """Sums one model's weights over the saved processes, in float64 so that equal weights stay exact.
 
     Integer tensors and worker-local parameters are taken from the first worker, as in a regular checkpoint.
@@ -167,7 +174,10 @@ class _WeightSum:
                     total += part.to(total.dtype)
 
     def compute_mean(self, reduce_on: torch.device | None) -> State:
-        """Return the averaged state dict; given a device ``reduce_on``, all-reduce the sums there first."""
+        """Return the mean of the added weights as a state dict on the CPU.
+
+        If ``reduce_on`` is a device, the sums of all processes are first all-reduced on it.
+        """
         mean = dict(self._like)
         for name, (processes, parts) in self._terms.items():
             total = self._totals.pop(name)

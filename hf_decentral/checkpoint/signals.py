@@ -26,11 +26,11 @@ def is_save_on_signal_enabled() -> bool:
     return os.environ.get("HF_DECENTRAL_SAVE_ON_SIGNAL", "1").lower() not in ("0", "false", "no", "off")
 
 
-def _has_default_handler(number: int) -> bool:
+def _has_default_handler(signum: int) -> bool:
     """Return whether a signal still has its default handler, and may be taken over."""
-    if number == signal.SIGINT and hasattr(sys, "ps1"):
+    if signum == signal.SIGINT and hasattr(sys, "ps1"):
         return False  # in a notebook or a REPL, an interrupt must never end the process
-    return signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler)
+    return signal.getsignal(signum) in (signal.SIG_DFL, signal.default_int_handler)
 
 
 class DeferredSignals:
@@ -73,8 +73,8 @@ class DeferredSignals:
         if self._other_wakeup != -1:
             self._writer.send(bytes([number]))
 
-    def _is_handler_of(self, number: int) -> bool:
-        return signal.getsignal(number) is self
+    def _is_handler_of(self, signum: int) -> bool:
+        return signal.getsignal(signum) is self
 
     def _listen_for_signals(self) -> None:
         """Record signals from the wakeup socket, even while the main thread is blocked."""
@@ -110,9 +110,10 @@ class DeferredSignals:
 
 
 def shield_loader_workers_from_signals() -> None:
-    """Make data loader processes that start from now on obey only their parent's SIGTERM.
+    """Make new DataLoader worker processes ignore stop signals, unless their parent sends them.
 
-    Terminals, launchers and schedulers signal them too, and torch raises in the parent when one dies.
+    Terminals, launchers and schedulers signal every process of a job. If a loader worker died of that, torch
+    would raise in the training process before it could save.
     """
     if is_save_on_signal_enabled():
         loader_worker._worker_loop = _run_shielded_loader_worker

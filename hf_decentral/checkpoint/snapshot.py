@@ -61,7 +61,8 @@ def get_replica_state(accelerator: Accelerator) -> State:
 def list_frozen_keys(model: nn.Module, diverged: Iterable[torch.Tensor] = ()) -> set[str]:
     """Return the ``state_dict()`` keys of frozen parameters, including their quantization state.
 
-    Worker-local parameters and those in ``diverged`` are excluded, since they differ between workers.
+    Only those that are equal on all workers are listed. That excludes parameters marked as worker-local, and
+    the tensors passed in ``diverged``.
     """
     own = {id(tensor) for tensor in diverged}
     parameters = model.named_parameters(remove_duplicate=False)
@@ -117,7 +118,7 @@ def load_replica_state(accelerator: Accelerator, handles: list[Gossip], state: S
     for handle in handles:
         handle.discard()
     models = get_models(accelerator)
-    state = _move_to_mesh(next(chain(*(model.parameters() for model in models)), None), state)
+    state = _move_state_to_device_mesh(next(chain(*(model.parameters() for model in models)), None), state)
     for model, values in zip(models, state["models"], strict=True):
         _, unexpected = model.load_state_dict(values, strict=False)
         if unexpected:
@@ -126,19 +127,20 @@ def load_replica_state(accelerator: Accelerator, handles: list[Gossip], state: S
         optimizer.load_state_dict(values)
 
 
-def _move_to_mesh(like: Any, state: State) -> State:
-    """Return saved model and optimizer states with their shards on the device mesh of tensor ``like``.
+def _move_state_to_device_mesh(reference: Any, state: State) -> State:
+    """Return saved model and optimizer states with their shards on the device mesh of tensor ``reference``.
 
-    The mesh depends on whether FSDP2 averages gradients between workers; each process's shard does not.
+    A run may resume on another mesh than it was saved on: the mesh depends on whether FSDP2 averages
+    gradients between workers. Each process's shard holds the same data on both.
     """
-    if not hasattr(like, "device_mesh"):
+    if not hasattr(reference, "device_mesh"):
         return state
     from torch.distributed.tensor import DTensor  # takes most of a second
 
     def move_shard(item: Any) -> Any:
-        if not isinstance(item, DTensor) or item.device_mesh == like.device_mesh:
+        if not isinstance(item, DTensor) or item.device_mesh == reference.device_mesh:
             return item
-        where = like.device_mesh, like.placements
+        where = reference.device_mesh, reference.placements
         return DTensor.from_local(item.to_local(), *where, shape=item.shape, stride=item.stride())
 
     return {name: tree_map(move_shard, state[name]) for name in ("models", "optimizers")}
@@ -156,7 +158,7 @@ def load_loop_state(accelerator: Accelerator, state: State) -> None:
 
 
 def load_scheduler_and_scaler_state(accelerator: Accelerator, state: State) -> None:
-    """Restore the schedulers, gradient scaler and accumulation step, which suit any number of workers."""
+    """Restore the schedulers, gradient scaler and accumulation step; this works with any worker count."""
     for scheduler, values in zip(accelerator._schedulers, state["schedulers"], strict=True):
         scheduler.load_state_dict(values)
     if accelerator.scaler is not None and state["scaler"]:
@@ -182,9 +184,12 @@ def restart_from_weights(
 
 
 def load_full_weights(model: nn.Module, values: State) -> None:
-    """Load unsharded weights into a model; raise KeyError if one is missing and not tied to a given one."""
+    """Load unsharded weights into a model; raise KeyError if one is missing.
+
+    Of tied weights, only one needs to be present.
+    """
     own_values = model.state_dict()
-    values = {name: _shard_like(own_values.get(name), value) for name, value in values.items()}
+    values = {name: _shard_like_dtensor(own_values.get(name), value) for name, value in values.items()}
     missing, unexpected = model.load_state_dict(values, strict=False)
     loaded = {to_local(own_values[name]).data_ptr() for name in values if name in own_values}
     absent = [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]
@@ -195,19 +200,19 @@ def load_full_weights(model: nn.Module, values: State) -> None:
 def load_partial_weights(model: nn.Module, values: State) -> None:
     """Load full tensors into a model that may be sharded; weights that ``values`` lacks stay unchanged."""
     own_values = model.state_dict()
-    values = {name: _shard_like(own_values.get(name), value) for name, value in values.items()}
+    values = {name: _shard_like_dtensor(own_values.get(name), value) for name, value in values.items()}
     if unexpected := model.load_state_dict(values, strict=False).unexpected_keys:
         raise KeyError(f"unexpected weights {unexpected}")
 
 
-def _shard_like(like: Any, value: torch.Tensor) -> torch.Tensor:
-    """Return the tensor ``value``, sharded as the DTensor ``like`` is; unchanged for a plain tensor."""
-    if not is_dtensor(like) or is_dtensor(value):
+def _shard_like_dtensor(reference: Any, value: torch.Tensor) -> torch.Tensor:
+    """Return the tensor ``value``, sharded as the DTensor ``reference`` is; unchanged for a plain tensor."""
+    if not is_dtensor(reference) or is_dtensor(value):
         return value
     from torch.distributed.tensor import distribute_tensor  # takes most of a second
 
-    value = value.to(to_local(like).device)
-    return distribute_tensor(value, like.device_mesh, like.placements, src_data_rank=None)
+    value = value.to(to_local(reference).device)
+    return distribute_tensor(value, reference.device_mesh, reference.placements, src_data_rank=None)
 
 
 def _get_loader_state(loader: Any) -> State:

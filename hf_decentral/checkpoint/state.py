@@ -94,12 +94,17 @@ def write_worker_file(plugin: CheckpointablePlugin, folder: Path, state: State) 
 
 def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     """Return the saved state that this worker resumes from, on the CPU."""
-    state: State = load_plain(folder / WORKER.format(choose_source_rank(plugin, folder)), map_location="cpu")
+    state: State = load_plain(
+        folder / WORKER.format(choose_rank_to_load_from(plugin, folder)), map_location="cpu"
+    )
     return state
 
 
-def choose_source_rank(plugin: CheckpointablePlugin, folder: Path) -> int:
-    """Return the rank whose files to read: this one, or the first on this disk if the world size changed."""
+def choose_rank_to_load_from(plugin: CheckpointablePlugin, folder: Path) -> int:
+    """Return the saved rank whose checkpoint files this process should read.
+
+    That is its own rank or, if the world size changed, the lowest one with a file on this disk.
+    """
     manifest = read_manifest(folder)
     if has_same_world_size(plugin, manifest):
         return int(plugin.accelerator.process_index)
@@ -148,7 +153,7 @@ def list_saved_ranks(folder: Path) -> list[int]:
 
 def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     """Raise UnusableCheckpoint if a file that this worker needs is missing or damaged."""
-    worker = choose_source_rank(plugin, folder)
+    worker = choose_rank_to_load_from(plugin, folder)
     own = (WORKER.format(worker), _CUSTOM.format(worker), RESIDUALS.format(worker))
     verify_files(folder, own, first=plugin.accelerator.is_local_main_process)
 
@@ -164,7 +169,7 @@ def warn_if_replicas_differ(plugin: CheckpointablePlugin, where: str) -> None:
 
 
 def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -> dict[str, Any]:
-    """Return a checkpoint's run metadata; warn if weights are not finite or wrongly differ. Collective."""
+    """Return a checkpoint's run metadata; warn of non-finite or unexpectedly unequal weights. Collective."""
     models = snapshot.get_models(plugin.accelerator)
     own = all_finite([p for model in models for p in model.parameters() if p.requires_grad])
     broken = [worker for worker, finite in enumerate(gather(own)) if not finite]
@@ -221,7 +226,7 @@ def restore_worker_states(
 
 
 def describe_partial_load_failure(folder: Path) -> tuple[str, str, str]:
-    """Return the problem, expectation and advice of the error for a checkpoint that loaded only partly."""
+    """Return the error text for a partly loaded checkpoint: the problem, what was expected, and the fix."""
     return (
         f"the checkpoint {folder} was read, but not all of it fits this run",
         "the same model, optimizers, schedulers and registered objects as in the run that saved it",
@@ -273,7 +278,7 @@ def save_state(
         project.iteration = max(plugin.handler.gather(max(project.iteration, last + 1)))
         target = _get_checkpoint_dir(plugin).get_path(project.iteration)
     else:
-        target = _require_folder(output_dir)
+        target = _require_checkpoint_path(output_dir)
     saving = CheckpointWriter(target, accelerator.process_index, plugin.handler.gather)
     saving.open()
     if accelerator.is_main_process:
@@ -288,24 +293,24 @@ def save_state(
 
 
 def _write_checkpoint_files(
-    plugin: CheckpointablePlugin, saving: CheckpointWriter, safe: bool
+    plugin: CheckpointablePlugin, writer: CheckpointWriter, safe_serialization: bool
 ) -> dict[str, Any]:
     """Write all files of a checkpoint, and return extra entries for its manifest. Collective."""
     accelerator = plugin.accelerator
     if replicas.must_save_without_averaging(plugin.handler):
         if accelerator._save_model_state_pre_hook:
-            saving.run_on_all_ranks(
-                lambda: _run_save_hooks(accelerator, saving.path / _HOOKS, saving.is_writer)
+            writer.run_on_all_ranks(
+                lambda: _run_save_hooks(accelerator, writer.path / _HOOKS, writer.is_writer)
             )
         layouts = [replicas.describe_shard_layout(model) for model in snapshot.get_models(accelerator)]
-        saving.run_on_all_ranks(lambda: _write_worker_state(plugin, saving, {"layouts": layouts}))
-        return replicas.gather_checksums(saving, plugin.handler, accelerator.process_index)
+        writer.run_on_all_ranks(lambda: _write_worker_state(plugin, writer, {"layouts": layouts}))
+        return replicas.gather_checksums(writer, plugin.handler, accelerator.process_index)
     with ExitStack() as stack:
         for model in accelerator._models:
             if plugin.handler.exchanges_parameters(model):
                 stack.enter_context(plugin.handler.averaged(model))
-        saving.run_on_all_ranks(lambda: _write_averaged_weights(plugin, saving, safe))
-    saving.run_on_all_ranks(lambda: _write_worker_state(plugin, saving, {}))
+        writer.run_on_all_ranks(lambda: _write_averaged_weights(plugin, writer, safe_serialization))
+    writer.run_on_all_ranks(lambda: _write_worker_state(plugin, writer, {}))
     return {}
 
 
@@ -318,34 +323,36 @@ def _run_save_hooks(accelerator: Accelerator, folder: Path, is_writer: bool) -> 
     return weights
 
 
-def _write_averaged_weights(plugin: CheckpointablePlugin, saving: CheckpointWriter, safe: bool) -> None:
+def _write_averaged_weights(
+    plugin: CheckpointablePlugin, writer: CheckpointWriter, safe_serialization: bool
+) -> None:
     """Write the models' current weights, which the caller has averaged, once per disk."""
-    weights = _run_save_hooks(plugin.accelerator, saving.path, saving.is_writer)
-    if saving.is_writer:
+    weights = _run_save_hooks(plugin.accelerator, writer.path, writer.is_writer)
+    if writer.is_writer:
         for k, state in enumerate(weights):
-            path = saving.path / _get_weights_filename(k, safe)
-            if safe:
+            path = writer.path / _get_weights_filename(k, safe_serialization)
+            if safe_serialization:
                 save_file(_drop_tied_duplicates(state), path, metadata={"format": "pt"})
             else:
                 torch.save(state, path)
 
 
-def _write_worker_state(plugin: CheckpointablePlugin, saving: CheckpointWriter, extra: State) -> None:
+def _write_worker_state(plugin: CheckpointablePlugin, writer: CheckpointWriter, extra_state: State) -> None:
     """Write this worker's training state, and the objects passed to ``register_for_checkpointing``."""
     accelerator = plugin.accelerator
-    state = snapshot.get_loop_state(accelerator) | {"progress": plugin.progress.state_dict()} | extra
-    if saving.is_writer or not _has_identical_replicas(plugin.handler):
+    state = snapshot.get_loop_state(accelerator) | {"progress": plugin.progress.state_dict()} | extra_state
+    if writer.is_writer or not _has_identical_replicas(plugin.handler):
         state |= snapshot.get_replica_state(accelerator)
-    write_worker_file(plugin, saving.path, state)
+    write_worker_file(plugin, writer.path, state)
     if accelerator._custom_objects:
         custom = [registered.state_dict() for registered in accelerator._custom_objects]
-        torch.save(custom, saving.path / _CUSTOM.format(accelerator.process_index))
+        torch.save(custom, writer.path / _CUSTOM.format(accelerator.process_index))
 
 
-def _get_weights_filename(model: int, safe: bool) -> str:
-    """Return the name of the weights file of model number ``model``, as ``from_pretrained`` expects it."""
-    name = "model{}.safetensors" if safe else "pytorch_model{}.bin"
-    return name.format(f"_{model}" if model else "")
+def _get_weights_filename(index: int, safetensors: bool) -> str:
+    """Return the weights file name of prepared model number ``index``, as ``from_pretrained`` expects."""
+    name = "model{}.safetensors" if safetensors else "pytorch_model{}.bin"
+    return name.format(f"_{index}" if index else "")
 
 
 def _drop_tied_duplicates(state: State) -> dict[str, torch.Tensor]:
@@ -388,7 +395,7 @@ def load_state(
         # Without one, loading the newest folder reports what it lacks.
         folder = latest or directory.get_path(max(directory.list_all(), default=0))
     else:
-        folder = _require_folder(input_dir)
+        folder = _require_checkpoint_path(input_dir)
     saving = CheckpointWriter(folder, accelerator.process_index, plugin.handler.gather)
     first = accelerator.is_local_main_process and folder.parent.is_dir()
     run_on_all_ranks(
@@ -425,7 +432,7 @@ def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, opti
         handle.average_parameters()  # resets the averaging method's state, which belonged to one worker
 
 
-def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean: list[State] | None) -> State:
+def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights: list[State] | None) -> State:
     """Return this worker's saved state on the CPU, after checking that it matches the run."""
     accelerator, manifest = plugin.accelerator, read_manifest(folder)
     verify_worker_files(plugin, folder)
@@ -441,8 +448,8 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean: list[St
             folder / WORKER.format(min(list_saved_ranks(folder), default=0)), map_location="cpu"
         )
         state |= {name: first[name] for name in ("models", "optimizers")}
-    if mean is not None:
-        state["weights"] = mean
+    if mean_weights is not None:
+        state["weights"] = mean_weights
     elif not has_same_world_size(plugin, manifest) and not _are_replicas_interchangeable(plugin, manifest):
         paths = [folder / _get_weights_filename(k, True) for k in range(len(accelerator._models))]
         state["weights"] = [
@@ -453,12 +460,14 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean: list[St
         ]
     if accelerator._custom_objects:
         # As in Accelerate: a registered object may keep anything in its state.
-        path = folder / _CUSTOM.format(choose_source_rank(plugin, folder))
+        path = folder / _CUSTOM.format(choose_rank_to_load_from(plugin, folder))
         state["custom"] = torch.load(path, map_location="cpu", weights_only=False)
     return state
 
 
-def _load_worker_state(plugin: CheckpointablePlugin, folder: Path, state: State, exact: bool) -> None:
+def _load_worker_state(
+    plugin: CheckpointablePlugin, folder: Path, state: State, resume_exactly: bool
+) -> None:
     """Run the load hooks, then load ``state`` into the Accelerator's objects."""
     accelerator = plugin.accelerator
     for hook in accelerator._load_model_state_pre_hook.values():
@@ -469,7 +478,9 @@ def _load_worker_state(plugin: CheckpointablePlugin, folder: Path, state: State,
         snapshot.load_replica_state(accelerator, plugin.handler.handles, state)
     for registered, values in zip(accelerator._custom_objects, state.get("custom", ()), strict=True):
         registered.load_state_dict(values)
-    (snapshot.load_loop_state if exact else snapshot.load_scheduler_and_scaler_state)(accelerator, state)
+    (snapshot.load_loop_state if resume_exactly else snapshot.load_scheduler_and_scaler_state)(
+        accelerator, state
+    )
     plugin.progress.load_state_dict(state.get("progress", {}))
 
 
@@ -478,7 +489,7 @@ def _get_checkpoint_dir(plugin: CheckpointablePlugin) -> CheckpointDir:
     return CheckpointDir(Path(plugin.accelerator.project_dir).absolute(), ACCELERATE_PREFIX)
 
 
-def _require_folder(folder: str | os.PathLike[str] | None) -> Path:
+def _require_checkpoint_path(folder: str | os.PathLike[str] | None) -> Path:
     """Return the folder as an absolute path; raise if none was given."""
     if folder is None:
         raise CheckpointError(

@@ -46,7 +46,7 @@ def parse_whole_numbers(flag: str, text: str, least: int, advice: str) -> list[i
 
 
 def parse_names(flag: str, text: str, known: Sequence[str]) -> list[str]:
-    """Split a comma-separated list of names, without checking them; ``all`` expands to ``known``."""
+    """Split a comma-separated list of names without validating them; ``all`` gives every ``known`` name."""
     given = parse_list(flag, text, str, "comma-separated names, or all", f"write for example {known[0]}")
     return list(dict.fromkeys(name for part in given for name in (known if part == "all" else [part])))
 

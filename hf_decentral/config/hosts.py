@@ -43,8 +43,8 @@ def assign_hosts(hosts: str | int | Sequence[int], workers: int) -> tuple[int, .
 def assign_training_hosts(hosts: int | Sequence[int] | None, workers: int) -> tuple[int, ...] | None:
     """Return each worker's host index for a training run, or None if the hosts are to be detected.
 
-    Unlike :func:`assign_hosts`, this accepts ``hosts=N`` as the size of the only host, as scripts for earlier
-    releases give it.
+    It differs from :func:`assign_hosts` in one case, kept for older scripts: ``hosts=N`` with N workers means
+    one host with N workers, and logs a warning.
     """
     if hosts == workers > 1:
         warn_once(

@@ -17,24 +17,31 @@ from hf_decentral.errors import SettingsError, out_of_range, unsupported_period_
 from hf_decentral.network import LIGHTHOUSE_COMM_TIMEOUT, split_address
 
 
-def reconcile_settings(values: dict[str, Any], sources: dict[str, str], ranks: Mapping[str, int]) -> None:
+def reconcile_settings(
+    values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
+) -> None:
     """Adjust settings that depend on each other, in place; raise SettingsError if they conflict.
 
     Args:
         values: each setting's value, by name.
         sources: where each value came from, such as the environment or a file.
-        ranks: the precedence of each setting's source; 0 is the highest.
+        precedence: the precedence of each setting's source; 0 is the highest.
     """
-    _apply_algorithm(values, sources, ranks)
-    _reconcile_hosts(values, ranks)
-    _reconcile_auto_topology(values, ranks)
-    _reconcile_averaging(values, sources, ranks)
-    _reconcile_lighthouse(values, sources)
+    _apply_algorithm_settings(values, sources, precedence)
+    _merge_workers_per_host_into_hosts(values, precedence)
+    _resolve_auto_topology_conflicts(values, precedence)
+    _resolve_averaging_conflicts(values, sources, precedence)
+    _complete_fault_tolerance_settings(values, sources)
 
 
-def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Mapping[str, int]) -> None:
-    """Apply the settings that ``algorithm`` implies, except those given with equal or higher precedence."""
-    name, own = values["algorithm"], ranks["algorithm"]
+def _apply_algorithm_settings(
+    values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
+) -> None:
+    """Fill in the settings that the named ``algorithm`` implies, such as its topology.
+
+    A setting keeps its value if its source has at least the precedence of the algorithm's source.
+    """
+    name, own = values["algorithm"], precedence["algorithm"]
     if name is None:
         if values["period"] is not None:
             raise unsupported_period_error(None, values["topology"], values["period"])
@@ -47,9 +54,9 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
             f"compare it with `hf-decentral simulate --algorithms {name}`, or write the loop of each "
             "process as scripts/ad_psgd.py does",
         )
-    given = {setting: values[setting] for setting in ("order", "averaging") if ranks[setting] <= own}
+    given = {setting: values[setting] for setting in ("order", "averaging") if precedence[setting] <= own}
     algorithm = algorithm.with_period(values["period"]).with_settings(**given)
-    base, asked = values["topology"], ranks["topology"] <= own
+    base, asked = values["topology"], precedence["topology"] <= own
     if base == ALLREDUCE and asked:
         raise SettingsError(
             f"algorithm={name!r} was given with topology='allreduce'",
@@ -72,15 +79,15 @@ def _apply_algorithm(values: dict[str, Any], sources: dict[str, str], ranks: Map
     how = algorithm.to_arguments(base)
     values["averaging"] = how["averaging"]  # with diloco, int4 is short for diloco(int4)
     for setting in ("order", "averaging", "delay"):
-        if ranks[setting] > own:
+        if precedence[setting] > own:
             values[setting], sources[setting] = how[setting], f"algorithm {name}"
 
 
-def _reconcile_hosts(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
+def _merge_workers_per_host_into_hosts(values: dict[str, Any], precedence: Mapping[str, int]) -> None:
     hosts, size = values["hosts"], values["workers_per_host"]
     if size is not None and isinstance(hosts, int):
         values["hosts"] = (size,) * hosts
-    elif size is not None and ranks["workers_per_host"] <= ranks["hosts"]:
+    elif size is not None and precedence["workers_per_host"] <= precedence["hosts"]:
         raise SettingsError(
             f"workers_per_host={size} was given with hosts={hosts}",
             "expected hosts as a single number",
@@ -88,7 +95,7 @@ def _reconcile_hosts(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
         )
 
 
-def _reconcile_auto_topology(values: dict[str, Any], ranks: Mapping[str, int]) -> None:
+def _resolve_auto_topology_conflicts(values: dict[str, Any], precedence: Mapping[str, int]) -> None:
     if values["write_cluster"] is not None:
         if not is_auto(values["topology"]):
             raise SettingsError(
@@ -104,7 +111,7 @@ def _reconcile_auto_topology(values: dict[str, Any], ranks: Mapping[str, int]) -
             "name a topology, such as 'aer', or leave the rules out",
         )
     if values["cluster"] is not None and not is_auto(values["topology"]):
-        if ranks["cluster"] <= ranks["topology"]:
+        if precedence["cluster"] <= precedence["topology"]:
             raise SettingsError(
                 f"cluster={values['cluster']!r} was given with topology={values['topology']!r}",
                 "a cluster file is only used to choose a topology",
@@ -113,8 +120,10 @@ def _reconcile_auto_topology(values: dict[str, Any], ranks: Mapping[str, int]) -
         values["cluster"] = None
 
 
-def _reconcile_averaging(values: dict[str, Any], sources: dict[str, str], ranks: Mapping[str, int]) -> None:
-    if values["topology"] == ALLREDUCE and ranks["averaging"] > ranks["topology"]:
+def _resolve_averaging_conflicts(
+    values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
+) -> None:
+    if values["topology"] == ALLREDUCE and precedence["averaging"] > precedence["topology"]:
         values["averaging"], sources["averaging"] = PLAIN, "default"
     if Strategy.parse(values["topology"], values["averaging"]).gradient_format is not None:
         check_all_reduce_supports(values["averaging"])
@@ -134,7 +143,7 @@ def _switch_to_all_reduce_or_raise(values: dict[str, Any], sources: dict[str, st
     sources["topology"] = f"averaging {averaging}"
 
 
-def _reconcile_lighthouse(values: dict[str, Any], sources: dict[str, str]) -> None:
+def _complete_fault_tolerance_settings(values: dict[str, Any], sources: dict[str, str]) -> None:
     """Check that ``lighthouse``, ``slot`` and ``slots`` are given together, for fault-tolerant training.
 
     Also shorten the default ``comm_timeout``, since the other hosts wait that long for a failed one.

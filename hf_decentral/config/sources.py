@@ -92,9 +92,9 @@ def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[st
 
 
 def _check_setting_names(
-    what: str, given: Iterable[str], prefix: str = "", others: Sequence[str] = ()
+    description: str, names: Iterable[str], prefix: str = "", extra_names: Sequence[str] = ()
 ) -> None:
-    known = [prefix + name for name in (*NAMES, *others)]
-    for name in given:
+    known = [prefix + name for name in (*NAMES, *extra_names)]
+    for name in names:
         if name not in known:
-            raise unknown_name(what, name, known)
+            raise unknown_name(description, name, known)

@@ -19,9 +19,9 @@ class Strategy:
     """How the workers of a run synchronize.
 
     Attributes:
-        gossip_topology: None if the run never gossips.
-        gossip_averaging: what gossip sends.
-        gradient_format: what All-Reduce sends; None if the run never reduces gradients.
+        gossip_topology: the name of the graph on which workers gossip; None if the run never gossips.
+        gossip_averaging: the method by which neighbours compress and average their parameters.
+        gradient_format: the number format in which All-Reduce sends gradients; None if it is never used.
         switch_step: the step from which All-Reduce replaces gossip, if the run does both.
     """
 

@@ -25,15 +25,15 @@ def make_positive_float_parser(unit: str) -> Parser:
     return _make_number_parser(float, 0, f"{unit}, more than 0")
 
 
-def _make_number_parser(kind: type[int | float], above: int, expected: str) -> Parser:
+def _make_number_parser(number_type: type[int | float], lower_bound: int, expected_text: str) -> Parser:
     def parse(name: str, value: Any) -> float:
         try:
-            number = kind(value)
-            if above < number < float("inf") and number == float(value) and not isinstance(value, bool):
+            number = number_type(value)
+            if lower_bound < number < float("inf") and number == float(value) and not isinstance(value, bool):
                 return number
         except (TypeError, ValueError, OverflowError):
             pass
-        raise out_of_range(name, value, expected, "correct it, or leave it out")
+        raise out_of_range(name, value, expected_text, "correct it, or leave it out")
 
     return parse
 

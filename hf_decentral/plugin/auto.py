@@ -83,16 +83,20 @@ class TopologyChooser:
             )
 
     def to_arguments(self) -> dict[str, Any]:
-        """Return the chosen topology and averaging for ``decentralize()``; until then, no communication."""
+        """Return the topology and averaging arguments for ``decentralize()``.
+
+        Before the choice is made, they describe a topology in which no worker communicates.
+        """
         if self.chosen is not None:
             return {"topology": self.chosen.topology, "averaging": self.chosen.averaging}
         return {"topology": build_idle_topology(self._settings.topology, self._workers), "averaging": PLAIN}
 
     def watch(self, optimizer: Optimizer, model: nn.Module | None, largest: int) -> None:
-        """Start timing an optimizer's steps, to choose its topology from them.
+        """Start timing an optimizer's steps, so that its topology can be chosen from the step times.
 
-        If a file of cluster measurements is given, choose from it at once instead (a collective call).
-        ``largest`` is the parameter bytes of the run's largest optimizer, which that file must match.
+        If the settings name a file of saved cluster measurements, the topology is chosen from it at once, and
+        the call is collective. ``largest`` is the size in bytes of the parameters of the run's largest
+        optimizer; it is checked against the model size in that file.
 
         Raises:
             SettingsError: no topology supports the settings, or the file is for another cluster or model.
@@ -222,13 +226,13 @@ class TopologyChooser:
 
         self._set_chosen_topology(transport.gather(build_on_all_ranks(transport, make, lambda choice: ()))[0])
 
-    def _write_cluster_file(self, measured: Measured) -> None:
+    def _write_cluster_file(self, measurements: Measured) -> None:
         """Write the measurements to the ``write_cluster`` path, if set. A failure is only logged."""
         if self._settings.write_cluster is None:
             return
         path = Path(self._settings.write_cluster).expanduser()
         try:
-            files.write_json(path, serialize_cluster(measured))
+            files.write_json(path, serialize_cluster(measurements))
             show(f"wrote the cluster measurements to {path}, for hf-decentral plan --cluster")
         except SettingsError as error:
             show(str(error))

@@ -19,7 +19,10 @@ from hf_decentral.errors import DataError
 
 
 def check_dataset_is_indexable(dataset: Any) -> None:
-    """Raise DataError unless the data set has a length and indexed rows, which a host needs to join late."""
+    """Raise DataError unless the data set supports ``len()`` and indexing.
+
+    A host that joins a running job needs both to skip to the current position in the data.
+    """
     if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
         raise DataError(
             f"the training data is a {type(dataset).__name__}",
@@ -77,8 +80,9 @@ def build_sharded_loader(
     """Return a loader with this process's share of every global batch, across all hosts of an elastic run.
 
     Args:
-        build: returns a loader that the Accelerator has prepared. If it has not, the result is None.
-        seed, epoch: return the run's seed and the present epoch, which fix the order on all hosts alike.
+        build: a function that returns a loader prepared by the Accelerator. An unprepared loader cannot be
+            split, and makes this return None.
+        seed, epoch: functions that return the run's seed and current epoch, so all hosts shuffle alike.
     """
     state, own = accelerator.state, (accelerator.num_processes, accelerator.process_index)
     total = (run.slots or 1) * own[0]
@@ -98,7 +102,7 @@ def build_sharded_loader(
 
 
 class SeededBatchSampler:
-    """A batch sampler whose order is the same on all hosts, though each has its own random numbers."""
+    """A batch sampler that shuffles identically on all hosts, whatever their global random state."""
 
     def __init__(self, batches: Any, seed: Callable[[], int], epoch: Callable[[], int]) -> None:
         self._batches, self._seed, self._epoch = batches, seed, epoch

@@ -24,9 +24,9 @@ from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.start_line import describe_strategy, format_start_line
 
 
-def make_unsupported_error(given: str, reason: str) -> SettingsError:
-    """Return the SettingsError for an option ``given`` that fault-tolerant (lighthouse) training lacks."""
-    return SettingsError(f"{given} was given with a lighthouse", reason, "leave one of them out")
+def make_unsupported_error(option: str, reason: str) -> SettingsError:
+    """Return the SettingsError for an ``option`` that fault-tolerant (lighthouse) runs do not support."""
+    return SettingsError(f"{option} was given with a lighthouse", reason, "leave one of them out")
 
 
 def check_unsharded(accelerator: Accelerator, topology_object: object) -> None:
@@ -41,28 +41,28 @@ def make_handler(run: Settings, config: SyncConfig) -> ElasticHandler:
     elastic = ElasticConfig(str(run.lighthouse), run.slot or 0, run.slots or 1, *timeouts)
     if run.strategy.gossips:
         _check_elastic_gossip_settings(run)
-        _check_topology(run.topology, elastic)
+        _check_topology_survives_host_loss(run.topology, elastic)
     require_torchft()
     if elastic.majority == elastic.slots:
         warn_once("With fewer than 3 hosts, training pauses until a lost host is back.")
     return (ElasticGossip if run.strategy.gossips else ElasticAllReduce)(config, elastic, run.topology)
 
 
-def _check_elastic_gossip_settings(run: Settings) -> None:
-    if run.auto or run.strategy.switch_step is not None:
+def _check_elastic_gossip_settings(settings: Settings) -> None:
+    if settings.auto or settings.strategy.switch_step is not None:
         raise make_unsupported_error(
-            f"topology={run.topology!r}", "expected 'allreduce' or a gossip topology by name"
+            f"topology={settings.topology!r}", "expected 'allreduce' or a gossip topology by name"
         )
     for name, allowed in (("averaging", ("plain", "bf16")), ("order", ("awc",)), ("delay", (None, 1))):
-        if getattr(run, name) not in allowed:
+        if getattr(settings, name) not in allowed:
             raise make_unsupported_error(
-                f"gossip with {name}={getattr(run, name)!r} ({dict(run.sources)[name]})",
+                f"gossip with {name}={getattr(settings, name)!r} ({dict(settings.sources)[name]})",
                 "gossip survives with averaging 'plain' or 'bf16', order 'awc' and no further delay; "
                 "topology='allreduce' with all its formats",
             )
 
 
-def _check_topology(name: str, elastic: ElasticConfig) -> None:
+def _check_topology_survives_host_loss(name: str, elastic: ElasticConfig) -> None:
     for hosts in range(1, elastic.slots + 1):
         try:
             built = topology.build(name, hosts)

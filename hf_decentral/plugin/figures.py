@@ -71,21 +71,21 @@ def _find_slowest_host(seconds: Mapping[int, float]) -> dict[str, float]:
 
 
 def _estimate_ddp_step_time(
-    run: RunSummary, link: Link, processes: Sequence[TrainingTotals], figures: Mapping[str, float]
+    run: RunSummary, link: Link, process_totals: Sequence[TrainingTotals], metrics: Mapping[str, float]
 ) -> dict[str, float]:
     """Estimate lower and upper bounds for the time that a step would take with plain DDP on this link.
 
-    At best, backward hides the transfer and DDP waits for nothing else. At worst it hides none, and DDP also
-    has the waits that this run's bytes do not explain: latency, uneven steps, evaluations and checkpoints.
+    The lower bound assumes that the gradient transfer overlaps with backward. The upper bound assumes no
+    overlap, and adds this run's other waiting: latency, uneven steps, evaluations and checkpoints.
     """
-    busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in processes)
+    busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in process_totals)
     busy = max([busy, *run.compute_seconds.values()]) if run.faults else busy  # only this host's totals then
-    transfer = 8 * figures["ddp_bytes_per_step"] / link.bits_per_second
-    own_transfer = 8 * figures["bytes_per_step"] / link.bits_per_second
+    transfer = 8 * metrics["ddp_bytes_per_step"] / link.bits_per_second
+    own_transfer = 8 * metrics["bytes_per_step"] / link.bits_per_second
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
         own_transfer = min(own_transfer, transfer)
     exposed = 0.0 if link.is_lower_bound else max(0.0, transfer - _BACKWARD_SHARE * busy)
-    longest = max(busy, figures["step_seconds"] - own_transfer) + transfer
+    longest = max(busy, metrics["step_seconds"] - own_transfer) + transfer
     return {"ddp_step_seconds_min": busy + exposed, "ddp_step_seconds_max": longest}
 
 
@@ -97,21 +97,21 @@ def format_report(run: RunSummary, figures: Mapping[str, float]) -> str:
         return f"{PREFIX} one step is too few for a report."
     rows = {
         "sent": _describe_sent_bytes(run, known),
-        "of which": _describe_full_averaging_bytes(known),
+        "of which": _describe_model_averaging_traffic(known),
         "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
-        "link": _describe_link(run.link),
+        "link": _describe_link_bandwidth(run.link),
         "slowest": _describe_slowest_host(run, known),
-        "faults": _describe_faults(run.faults),
+        "faults": _describe_host_failures(run.faults),
         "estimate": _describe_ddp_comparison(known),
     }
     head = f"{PREFIX} {steps} steps, {_format_seconds(known['step_seconds'])} each{run.note}."
     return "\n".join([head, *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
 
 
-def _describe_sent_bytes(run: RunSummary, known: Mapping[str, float]) -> str:
-    if "bytes_per_step" not in known:
+def _describe_sent_bytes(run: RunSummary, metrics: Mapping[str, float]) -> str:
+    if "bytes_per_step" not in metrics:
         return ""
-    sent, ddp = known["bytes_per_step"], known["ddp_bytes_per_step"]
+    sent, ddp = metrics["bytes_per_step"], metrics["ddp_bytes_per_step"]
     text = f"{_format_with_unit(sent, 'B')} per {run.unit} and step"
     if run.is_ddp or not (sent and ddp):
         return (
@@ -125,30 +125,30 @@ def _describe_sent_bytes(run: RunSummary, known: Mapping[str, float]) -> str:
     return f"{text}; DDP sends {_format_with_unit(ddp, 'B')}, {ratio}"
 
 
-def _describe_full_averaging_bytes(known: Mapping[str, float]) -> str:
-    averaged = known.get("averaged_bytes_per_step", 0.0)
-    if averaged <= _WORTH_A_LINE * known.get("bytes_per_step", 0.0):
+def _describe_model_averaging_traffic(metrics: Mapping[str, float]) -> str:
+    averaged = metrics.get("averaged_bytes_per_step", 0.0)
+    if averaged <= _WORTH_A_LINE * metrics.get("bytes_per_step", 0.0):
         return ""
     return f"{_format_with_unit(averaged, 'B')} to average all replicas, as for evaluations and checkpoints"
 
 
-def _describe_link(link: Link | None) -> str:
+def _describe_link_bandwidth(link: Link | None) -> str:
     if link is None:
         return ""
     rate = _format_with_unit(link.bits_per_second, "bit/s")
     return f"{'at least ' * link.is_lower_bound}{rate}, measured before training"
 
 
-def _describe_slowest_host(run: RunSummary, known: Mapping[str, float]) -> str:
-    if "slowest" not in known:
+def _describe_slowest_host(run: RunSummary, metrics: Mapping[str, float]) -> str:
+    if "slowest" not in metrics:
         return ""
-    if known["slowest_factor"] < _NOTICEABLE:
+    if metrics["slowest_factor"] < _NOTICEABLE:
         return f"none: the {run.unit}s compute equally fast, within {_NOTICEABLE - 1:.0%}"
-    name = run.names[int(known["slowest"])]
-    return f"{name} computes {known['slowest_factor']:.1f} times as long as the fastest"
+    name = run.names[int(metrics["slowest"])]
+    return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest"
 
 
-def _describe_faults(faults: HostFaultCounts | None) -> str:
+def _describe_host_failures(faults: HostFaultCounts | None) -> str:
     if faults is None:
         return ""
     events = {
@@ -164,11 +164,11 @@ def _describe_faults(faults: HostFaultCounts | None) -> str:
     )
 
 
-def _describe_ddp_comparison(known: Mapping[str, float]) -> str:
-    if "ddp_step_seconds_min" not in known:
+def _describe_ddp_comparison(metrics: Mapping[str, float]) -> str:
+    if "ddp_step_seconds_min" not in metrics:
         return ""
     own, low, high = (
-        known[name] for name in ("step_seconds", "ddp_step_seconds_min", "ddp_step_seconds_max")
+        metrics[name] for name in ("step_seconds", "ddp_step_seconds_min", "ddp_step_seconds_max")
     )
     if low / own >= _NOTICEABLE:
         verdict = (

@@ -43,7 +43,7 @@ def warn_of_ineffective_settings(accelerator: Accelerator, topology: str | None)
     """Warn of settings that have no effect in this gossip run.
 
     Args:
-        topology: the one that the user has named; None if it is the default.
+        topology: the topology name that the user set, or None if the default applies.
     """
     if accelerator.num_processes == 1 and topology is not None:
         logger.warning(

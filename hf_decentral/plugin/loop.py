@@ -26,7 +26,8 @@ def iterate_step_batches(
 ) -> Iterator[tuple[int, list[Any]]]:
     """Yield ``(step, micro-batches)`` for each of ``steps``, skipping the batches of earlier steps.
 
-    ``first_seed`` maps the loader's present seed to the one with which the run began.
+    ``first_seed`` is a function that takes the loader's current shuffling seed and returns the seed with
+    which the run began, so that a resumed run keeps its data order.
     """
     if not isinstance(loader, Sized) or not hasattr(loader, "set_epoch") or not len(loader):
         raise DataError(
@@ -56,13 +57,13 @@ def _make_epoch_seeder(loader: Any, first_seed: Callable[[int], int]) -> Callabl
     return lambda epoch: generator.manual_seed((first_seed(own) + epoch) % 2**64)
 
 
-def _cycle_batches(loader: Any, taken: int, shuffle: Callable[[int], object]) -> Iterator[Any]:
-    first, skipped = divmod(taken, len(loader))
+def _cycle_batches(loader: Any, num_to_skip: int, seed_epoch: Callable[[int], object]) -> Iterator[Any]:
+    first, skipped = divmod(num_to_skip, len(loader))
     for epoch in count(first):
         rest = skip_first_batches(loader, skipped) if epoch == first and skipped else loader
         loader.set_epoch(epoch)  # dealt batches read it there
         rest.set_epoch(epoch)
-        shuffle(epoch)
+        seed_epoch(epoch)
         for batch in rest:
             rest.end_of_dataloader = False  # or accumulate() would cut short a step that spans two epochs
             yield batch

@@ -52,7 +52,10 @@ class Meter:
         self.lap(step)
 
     def count_mean(self, model: nn.Module) -> None:
-        """Add the bytes of one ``plugin.average_parameters()``, counted as a ring All-Reduce."""
+        """Add the traffic of averaging ``model`` once over all workers to the count of sent bytes.
+
+        The traffic of this ``plugin.average_parameters()`` call is computed as for a ring All-Reduce.
+        """
         size, workers = (
             sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad),
             self._plugin.workers,
@@ -89,8 +92,9 @@ class Meter:
 def estimate_distance(plugin: DecentralizedPlugin) -> float:
     """Estimate the RMS distance of the workers' weights from their mean by random projection. Collective.
 
-    The exact value takes an All-Reduce of the whole model. This one reduces 2 kB and leaves the running
-    exchange alone. Its standard error is under 5 % where the differences are spread over many parameters.
+    The exact value would take an All-Reduce of the whole model. The estimate reduces only 2 kB, and does not
+    disturb gossip in progress. Its standard error is under 5 % if the workers' differences are spread over
+    many parameters.
     """
     if not plugin.handler.measures_distance:
         return float("nan")

@@ -72,10 +72,10 @@ class DecentralizedPlugin:
 
     Attributes:
         settings: the resolved settings.
-        auto: after :meth:`attach`, what chooses the topology if that is ``"auto"``; else None.
-        axis: the device mesh's dimension of replicas if each is sharded over several devices; else None.
-        progress: the position of :meth:`steps`, which checkpoints keep.
-        report: after :meth:`attach`, prints the start line and the closing report.
+        auto: the chooser for ``topology="auto"``, set by :meth:`attach`; None for other topologies.
+        axis: the device mesh dimension across model replicas; None unless FSDP2 shards each replica.
+        progress: the counter of steps completed in :meth:`steps`, which is saved in checkpoints.
+        report: the printer of the run's start message and final report, set by :meth:`attach`.
 
     Raises:
         SettingsError: an unknown setting, or an invalid value.
@@ -366,9 +366,9 @@ class DecentralizedPlugin:
         self.handler.average_parameters(nn.ModuleList(self.accelerator._models))
 
     def find_diverged(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
-        """Return the tensors that differ between workers, though no optimizer exchanges them. Collective.
+        """Return the model's tensors that differ between workers and that gossip never averages. Collective.
 
-        An example is a teacher model that follows its student. ``whole`` includes the exchanged ones.
+        An example is the weights of an EMA teacher. ``whole=True`` also checks those that gossip averages.
         """
         return self.handler.find_diverged(model, whole)
 
@@ -384,12 +384,14 @@ class DecentralizedPlugin:
 
     @property
     def sent_bytes(self) -> float:
-        """Bytes that this process has sent; All-Reduce among n workers counts ``2 (n-1)/n`` per byte."""
+        """The bytes that this process has sent; an All-Reduce on n workers counts as ``2 (n-1)/n`` times its
+        size.
+        """
         return self.handler.sent_bytes
 
     @property
     def waited_seconds(self) -> float:
-        """Seconds that this worker has waited for others; plain and bf16 All-Reduce do not report them."""
+        """The seconds that this worker has waited for others; not measured under plain or bf16 All-Reduce."""
         return self.handler.waited_seconds
 
     @property
@@ -406,7 +408,7 @@ class DecentralizedPlugin:
     def shard(self, dataset: Any) -> Any:
         """Return this host's share of a DataLoader or data set in an elastic run; otherwise all of it.
 
-        Prefer a loader, before ``prepare``: its batches are split after its sampler, as under DDP.
+        Prefer to pass a DataLoader that is not yet prepared: it then yields the same batches as under DDP.
         """
         run, self._shard_was_called = self.settings, True
         if (slots := run.slots or 1) == 1:
@@ -420,13 +422,14 @@ class DecentralizedPlugin:
     ) -> Iterator[int]:
         """Yield the number of each optimizer step; after the last one, average all workers' weights.
 
-        With a lighthouse it joins the run first, and starts at the step of the other hosts with their state:
-        that of all prepared objects but loaders, and of those registered for checkpointing.
+        In a fault-tolerant (lighthouse) run, this host first joins the others and starts at their step. It
+        copies their state of all prepared objects except loaders, and of objects registered for
+        checkpointing.
 
         Args:
             total: the number of steps of the whole run.
             start: the first step; by default that of the checkpoint that ``load_state`` has read, or 0.
-            same: with a lighthouse, what else must be equal on all hosts, by subject.
+            same: named values that a fault-tolerant run checks to be equal on all hosts.
 
         Raises:
             LeftBehind: here or in the loop's body, if this host was dropped. A new loop joins again.

@@ -45,13 +45,14 @@ _unfinished: dict[RunReport, None] = {}
 class RunReport:
     """Prints how the workers synchronize when a run starts, and the bytes and time spent when it ends.
 
-    It keeps no model alive. A report that is not finished by then is finished when the process exits.
+    If :meth:`finish` is never called, the report is printed when the process exits. This object holds no
+    reference that keeps a model alive.
 
     Args:
-        log: passes the figures to the trackers, on the first process.
+        log: a function that sends the final metrics to experiment trackers; called on rank 0.
 
     Attributes:
-        remark: a line that follows the start line.
+        remark: an extra line of text to print after the run's start message.
     """
 
     remark = ""
@@ -73,7 +74,8 @@ class RunReport:
         """Start counting steps; the first call also announces the run and measures bandwidth. Collective.
 
         Args:
-            sharding: what shards one model over all processes. Its traffic is unknown, so there is no report.
+            sharding: the name of the library, such as FSDP, that shards one model over all processes.
+                Its traffic cannot be counted, so such a run gets no final report.
         """
         if not self._units and (handler := self._handler()) is not None:
             self._print_start_line(handler, model, device, sharding)

@@ -15,7 +15,7 @@ def describe_run(run: Settings, workers: int, processes: int, hosts: int, shardi
     """Return the line printed at the start of a run: its workers and hosts, and how they synchronize.
 
     Args:
-        sharding: what shards one model over all processes, such as ``FSDP``.
+        sharding: the name of the library, such as ``FSDP``, that shards one model over all processes.
     """
     who = describe_workers(workers, processes)
     if workers == 1:
@@ -52,11 +52,11 @@ def _describe_all_reduce(strategy: Strategy, several_hosts: bool) -> str:
     return plain if name == PLAIN else f"average gradients by All-Reduce in {name}"
 
 
-def _list_non_default_settings(run: Settings) -> list[str]:
+def _list_non_default_settings(settings: Settings) -> list[str]:
     """Return ``name=value`` for each non-default setting that the run's first log line would not show."""
     changes = []
-    for name, source in run.sources:
-        value = getattr(run, name)
+    for name, source in settings.sources:
+        value = getattr(settings, name)
         given = source != "default" and not source.startswith("algorithm ")
         if given and name not in _IN_THE_SENTENCE and value != getattr(Settings, name):
             text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)

@@ -43,10 +43,10 @@ def build_idle_topology(name: str, workers: int) -> Topology:
 
 
 class TimingTrial:
-    """Times the first steps of one decentralized optimizer, until a topology is chosen.
+    """Times the first steps of one optimizer, so that ``topology="auto"`` can choose from the step times.
 
-    ``after`` is called on all workers after each step of the trial. ``choices`` caches the topologies and
-    averaging methods that this optimizer supports.
+    ``after`` is a callback that all workers run after each of these steps. ``choices`` caches the topologies
+    and averaging methods that this optimizer supports.
     """
 
     def __init__(
@@ -61,8 +61,8 @@ class TimingTrial:
         self._step = 0
         self._first_step: int | None = None
         self._length = TRIAL_STEPS
-        optimizer.register_step_pre_hook(self._before_step)
-        optimizer.register_step_post_hook(self._after_step)
+        optimizer.register_step_pre_hook(self._record_step_number)
+        optimizer.register_step_post_hook(self._advance_timing)
 
     @property
     def is_active(self) -> bool:
@@ -108,11 +108,13 @@ class TimingTrial:
             self.timer = None
 
     @_disable_dynamo
-    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _record_step_number(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
         self._step = self.handle.step
 
     @_disable_dynamo
-    def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _advance_timing(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         step = self.handle.step
         if not self.is_active or step == self._step:
             return  # the trial is over, or this is a nested super().step()

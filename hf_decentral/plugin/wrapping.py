@@ -46,10 +46,10 @@ class AcceleratorPatches:
     that was not prepared, but trains a prepared model, is registered at its first step.
 
     Args:
-        average_parameters: gives every worker the mean of all.
-        check_agreement: raises unless all workers have the same settings.
-        auto: chooses the topology, if it is ``"auto"``.
-        report: starts with the first model, and finishes with the training.
+        average_parameters: a function that replaces each worker's parameters by the mean of all workers.
+        check_agreement: a function that raises unless all workers have the same settings.
+        auto: the chooser for ``topology="auto"``; None for other topologies.
+        report: the run report, started at the first prepared model and finished when training ends.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class AcceleratorPatches:
             names += ["get_state_dict", "save_model"]
         if handler.replicas_differ:
             names += ["join_uneven_inputs", "wait_for_everyone"]
-            _get_patches_notified_of_steps()[self] = None
+            _get_optimizer_step_listeners()[self] = None
         self._original = {name: getattr(accelerator, name) for name in names}
         for name in names:
             setattr(accelerator, name, getattr(self, f"_{name}"))
@@ -86,7 +86,7 @@ class AcceleratorPatches:
         self._depth += 1
         try:
             sharded = has_model and self._handler.config.mesh is not None
-            with self._shard_within_worker() if sharded else nullcontext():
+            with self._limit_fsdp_to_replica_devices() if sharded else nullcontext():
                 result = self._original["prepare"](*args, **kwargs)
         finally:
             self._depth -= 1
@@ -99,7 +99,7 @@ class AcceleratorPatches:
         self._report.start(model, self._accelerator.device, sharding)
 
     @contextmanager
-    def _shard_within_worker(self) -> Iterator[None]:
+    def _limit_fsdp_to_replica_devices(self) -> Iterator[None]:
         """Make FSDP2 shard each replica over its own devices only, inside this context. Collective."""
         accelerator = self._accelerator
         policy = accelerator.state.fsdp_plugin.mixed_precision_policy
@@ -168,7 +168,7 @@ class AcceleratorPatches:
             return
         for prepared in self._accelerator._optimizers:
             if self._register_optimizer(prepared.optimizer) and prepared.scaler is not None:
-                self._add_overflow_hook(prepared)
+                self._add_gradient_overflow_hook(prepared)
         new, self._new_models = self._new_models, []
         for model in new:
             if model not in self._handler.models:
@@ -188,19 +188,20 @@ class AcceleratorPatches:
             self._auto.watch(optimizer, find_trained_models(optimizer, models)[0], largest)
         return True
 
-    def _add_overflow_hook(self, prepared: AcceleratedOptimizer) -> None:
+    def _add_gradient_overflow_hook(self, prepared_optimizer: AcceleratedOptimizer) -> None:
         """Add a hook that sets the optimizer's ``step_was_skipped`` after a gradient overflow.
 
-        Schedulers and step counters branch on it, so it is set only where all workers skip together.
+        It is set only if all workers skip the step together. Schedulers and step counters read the flag, and
+        would otherwise get out of step between workers.
         """
 
         @_disable_dynamo
         def mark_skipped(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
             handle = find_handle(optimizer)
             if handle is not None and handle.overflowed and self._handler.keeps_replicas_equal(optimizer):
-                prepared._accelerate_step_called = False
+                prepared_optimizer._accelerate_step_called = False
 
-        prepared.optimizer.register_step_pre_hook(mark_skipped)
+        prepared_optimizer.optimizer.register_step_pre_hook(mark_skipped)
 
     def _register_unprepared_optimizer(self, optimizer: Optimizer) -> None:
         """Register an optimizer that bypassed ``prepare()``, so that its steps are synchronized as in DDP."""
@@ -272,7 +273,7 @@ class AcceleratorPatches:
 
 
 def choose_bucket_mb(handler: SyncHandler, model: nn.Module) -> float | None:
-    """Return DDP's ``bucket_cap_mb`` where the user gave none; None keeps torch's own. Collective."""
+    """Return a default DDP ``bucket_cap_mb`` for this model, or None to keep torch's. Collective."""
     config, between_hosts = handler.config, isinstance(handler, AllReduceHandler)
     if handler.uses_stock_all_reduce or (
         not should_quantize(handler.find_worker_hosts()) if between_hosts else config.averaging == "plain"
@@ -285,17 +286,18 @@ def choose_bucket_mb(handler: SyncHandler, model: nn.Module) -> float | None:
 
 
 def build_ddp_kwargs(
-    handler: SyncHandler, own: DistributedDataParallelKwargs | None, model: nn.Module
+    handler: SyncHandler, ddp_kwargs: DistributedDataParallelKwargs | None, model: nn.Module
 ) -> DistributedDataParallelKwargs:
-    """Return the user's DDP arguments ``own``, extended so that ``handler`` installs its comm hook."""
+    """Return the user's DDP arguments, extended so that ``handler`` installs its communication hook."""
     averaging = handler.config.averaging
     size = choose_bucket_mb(handler, model)
-    own = own or DistributedDataParallelKwargs()
-    if size is not None and "bucket_cap_mb" not in own.to_kwargs():
-        own = replace(own, bucket_cap_mb=size)
-    if own.comm_hook != DDPCommunicationHookType.NO:
+    ddp_kwargs = ddp_kwargs or DistributedDataParallelKwargs()
+    if size is not None and "bucket_cap_mb" not in ddp_kwargs.to_kwargs():
+        ddp_kwargs = replace(ddp_kwargs, bucket_cap_mb=size)
+    if ddp_kwargs.comm_hook != DDPCommunicationHookType.NO:
         raise SettingsError(
-            f"averaging={averaging!r} was given to an Accelerator with comm_hook={own.comm_hook.value}",
+            f"averaging={averaging!r} was given to an Accelerator "
+            f"with comm_hook={ddp_kwargs.comm_hook.value}",
             "a model averages its gradients in one way",
             "leave comm_hook out of DistributedDataParallelKwargs, or averaging out of the plugin",
         )
@@ -304,30 +306,31 @@ def build_ddp_kwargs(
         def register_comm_hook(self, model: DistributedDataParallel) -> None:
             handler.prepare_ddp(model)
 
-    return Hooked(**vars(own))
+    return Hooked(**vars(ddp_kwargs))
 
 
 @cache
-def _get_patches_notified_of_steps() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
-    """Return the weak registry of Accelerator patches to notify when an unregistered optimizer steps.
+def _get_optimizer_step_listeners() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
+    """Return the weak set of ``AcceleratorPatches`` to notify when an unregistered optimizer steps.
 
-    One hook serves all and stays: garbage collection could remove it while torch iterates over the hooks.
+    The first call installs the global optimizer hook that notifies them.
     """
     wrappings: weakref.WeakKeyDictionary[AcceleratorPatches, None] = weakref.WeakKeyDictionary()
 
     @_disable_dynamo
     def register_new_optimizer(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         for wrapping in list(wrappings):
-            if find_handle(optimizer) is None and not _is_nested_step(find_step_frame()):
+            if find_handle(optimizer) is None and not _is_nested_optimizer_step(find_step_frame()):
                 wrapping._register_unprepared_optimizer(optimizer)
 
+    # Never removed: removal during garbage collection could happen while torch iterates over its hooks.
     register_optimizer_step_pre_hook(register_new_optimizer)
     return wrappings
 
 
-def _is_nested_step(step: FrameType) -> bool:
+def _is_nested_optimizer_step(step_frame: FrameType) -> bool:
     """Return whether the ``step()`` call with this stack frame runs inside another optimizer's ``step()``."""
-    below = step.f_back
-    while below is not None and below.f_code is not step.f_code:
+    below = step_frame.f_back
+    while below is not None and below.f_code is not step_frame.f_code:
         below = below.f_back
     return below is not None

@@ -69,7 +69,9 @@ def exchange() -> None:
         setattr(package, name, getattr(ours, f"Decentralized{name}"))
 
 
-def _parse_leniently(original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
+def _parse_args_allowing_decentral_flags(
+    original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any
+) -> Any:
     """Parse a script's arguments like ``parse_args``, but accept unknown flags if all are hf_decentral's."""
     parsed, unknown = parser.parse_known_args(*args, **kwargs)
     if unknown:
@@ -84,11 +86,12 @@ def _parse_leniently(original: Method, parser: argparse.ArgumentParser, *args: A
 def _apply_patches(
     options: Mapping[str, str], script_args: Sequence[str], folder: Path | None
 ) -> Iterator[None]:
-    """Patch torch, Accelerate and transformers for the script run in the ``with`` block; if it succeeds, warn
-    of unused settings.
+    """Patch torch, Accelerate and transformers for the script that runs inside this context.
+
+    If the script succeeds, warn of settings that it never used.
 
     Args:
-        folder: the script's, to patch as late as possible; None patches at once.
+        folder: the script's directory. If given, patching waits until code in it first imports a library.
     """
     parsers: list[argparse.ArgumentParser] = []
 
@@ -107,7 +110,7 @@ def _apply_patches(
 
     mark_worker_redirected()
     wrap_method(argparse.ArgumentParser, "parse_known_args", record)
-    wrap_method(argparse.ArgumentParser, "parse_args", _parse_leniently)
+    wrap_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
     if folder is None:
         patch()
     else:

@@ -18,7 +18,8 @@ _NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}  # scripts use dotenv to s
 def call_before_first_library_import(folder: str, callback: Callable[[], object]) -> None:
     """Call ``callback`` once, just before the script's code imports an installed package.
 
-    Not from a library's own import statement: transformers may need that library, which is half imported.
+    Imports made by other libraries do not trigger it. The callback may import transformers, which could then
+    need a library that is only half imported.
 
     Args:
         folder: where the script and its own modules are.

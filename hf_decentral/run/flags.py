@@ -22,7 +22,7 @@ class ScriptFlags:
     Args:
         options: the flags before the script's name, which always apply.
         script_args: the script's arguments. Flags of ours among them apply unless the script declares them.
-        parsers: those that the script has used; the caller keeps adding to it.
+        parsers: the argparse parsers that the script has used so far; the caller appends new ones.
     """
 
     def __init__(
@@ -52,15 +52,16 @@ class ScriptFlags:
             if name in declared or (parser.allow_abbrev and any(d.startswith(name) for d in declared)):
                 del self._unclaimed[name]
 
-    def _release_declared_flags(self) -> None:
+    def _leave_declared_flags_to_script(self) -> None:
         for parser in self._parsers:
             self.release_flags_declared_by(parser)
 
     def apply(self) -> dict[str, str]:
-        """Take hf_decentral's flags that the script's parsers have not declared, export them, and return all
-        flags in effect.
+        """Export hf_decentral's command-line flags as environment variables, and return those in effect.
+
+        A flag that the script's own parser declares is left to the script.
         """
-        self._release_declared_flags()
+        self._leave_declared_flags_to_script()
         flags = self._unclaimed
         if _has_unambiguous_decentral_flag(flags):
             warn_once(f"The script does not declare {_format_flags(flags)}; hf_decentral takes it.")
@@ -71,7 +72,7 @@ class ScriptFlags:
 
     def warn_of_unused_flags(self) -> None:
         """Warn about command-line flags that neither the script's parsers nor hf_decentral have taken."""
-        self._release_declared_flags()
+        self._leave_declared_flags_to_script()
         if self._unclaimed:
             warn_once(
                 f"{_format_flags(self._unclaimed)} has no effect unless the script reads it. To pass it to "
@@ -98,7 +99,7 @@ def are_decentral_flags(words: Sequence[str]) -> bool:
 def _has_unambiguous_decentral_flag(flags: Mapping[str, str]) -> bool:
     """Return whether any flag is unmistakably hf_decentral's, such as ``--topology``.
 
-    A script may read a generic one, such as ``--order``, without argparse.
+    A generic name such as ``--order`` does not count, because the script might read it from ``sys.argv``.
     """
     ours = {"topology", "averaging", "lighthouse"} & flags.keys()
     ours |= {"slot"} & flags.keys() if "lighthouse" in read_launch_settings() else set()

@@ -89,11 +89,13 @@ class WeightCopyTracker:
         return True
 
 
-def _find_weight_copies(model: nn.Module, prepared: Sequence[nn.Module]) -> Iterator[tuple[int, Copy]]:
+def _find_weight_copies(model: nn.Module, prepared_models: Sequence[nn.Module]) -> Iterator[tuple[int, Copy]]:
     """Yield the modules, lists and dictionaries that are shaped like a model's parameters or state."""
     model = getattr(model, "_orig_mod", model)  # of torch.compile
     model = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
-    taken = {p.data_ptr() for own in prepared for p in own.parameters() if _is_dense_non_view_tensor(p)}
+    taken = {
+        p.data_ptr() for own in prepared_models for p in own.parameters() if _is_dense_non_view_tensor(p)
+    }
     parameters = list(model.parameters())
     trained = [p for p in parameters if p.requires_grad]
     state = list(model.state_dict(keep_vars=True).values())
@@ -133,10 +135,10 @@ def _is_dense_non_view_tensor(item: Any) -> bool:
 
 
 @torch.no_grad()
-def _is_close_to_model_weights(copy: Copy) -> bool:
-    distance = sum(float((tensor.to(own) - own).float().norm()) ** 2 for tensor, own in copy)
-    return distance <= _MAX_DISTANCE**2 * sum(float(own.float().norm()) ** 2 for _, own in copy)
+def _is_close_to_model_weights(weight_copy: Copy) -> bool:
+    distance = sum(float((tensor.to(own) - own).float().norm()) ** 2 for tensor, own in weight_copy)
+    return distance <= _MAX_DISTANCE**2 * sum(float(own.float().norm()) ** 2 for _, own in weight_copy)
 
 
-def _compute_checksums(copy: Copy) -> list[int]:
-    return consensus.compute_checksums([tensor for tensor, _ in copy])
+def _compute_checksums(weight_copy: Copy) -> list[int]:
+    return consensus.compute_checksums([tensor for tensor, _ in weight_copy])

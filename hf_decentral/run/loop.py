@@ -151,14 +151,14 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
                 plugin._passes.remove(own)
 
     def _begin_loader_iteration(
-        self, new: LoaderIteration, refs: Iterable[_Ref]
+        self, iteration: LoaderIteration, plugin_refs: Iterable[_Ref]
     ) -> Iterator[tuple[_Ref, int]]:
-        """Register a new DataLoader iteration with each live plugin, and yield the plugin's reference and
-        step count.
+        """Tell each plugin that the script starts to iterate over a DataLoader.
 
-        A plugin whose model is about to be evaluated first averages its replicas.
+        If a plugin's model is about to be evaluated, its replicas are averaged first. Yields each plugin's
+        weak reference and current optimizer step.
         """
-        for ref in refs:
+        for ref in plugin_refs:
             if (plugin := ref()) is None:
                 continue
             # Some workers may have collected a plugin that is no longer in use, and others not.
@@ -168,11 +168,11 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
                     plugin.average_parameters()
                 else:
                     plugin._warn_of_unaveraged_weights("An evaluation that not all workers joined used")
-            plugin._passes.append(new)
+            plugin._passes.append(iteration)
             yield ref, plugin._step
 
-    def _average_if_epoch_ended(self, ended: LoaderIteration, first_step: int) -> None:
-        if self._step != first_step and self._needs_averaging and ended.ends_epoch(self._passes):
+    def _average_if_epoch_ended(self, iteration: LoaderIteration, first_step: int) -> None:
+        if self._step != first_step and self._needs_averaging and iteration.ends_epoch(self._passes):
             self.average_parameters()
 
     def _is_evaluating(self) -> bool:
@@ -190,7 +190,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             self._eval_at = self._step if self._needs_averaging else None
 
     def warn_if_reading_unaveraged(self, module: nn.Module) -> None:
-        """Warn if the script takes the state of a trained module while the replicas differ."""
+        """Warn if the script calls ``state_dict()`` on a trained module while the workers' weights differ."""
         if (
             self._quiet_reads
             or not self._needs_averaging

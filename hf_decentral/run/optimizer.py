@@ -19,10 +19,10 @@ _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
 
 
 def convert_to_accumadam(optimizer: Optimizer, run: Settings) -> None:
-    """Convert Adam to AccumAdam, or AdamW to AccumAdamW, in place and log it; warn about any other
-    optimizer.
+    """Convert Adam to AccumAdam, or AdamW to AccumAdamW, and log it; warn about any other optimizer.
 
-    The object stays, since the script and its scheduler hold it. So do its rates, betas and weight decay.
+    The conversion is in place, because the script and its scheduler hold references to the optimizer.
+    Learning rates, betas and weight decay are kept.
     """
     name, groups = type(optimizer).__name__, optimizer.param_groups
     if isinstance(optimizer, AccumAdam):

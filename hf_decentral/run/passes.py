@@ -14,8 +14,8 @@ class LoaderIteration:
     """One iteration over a DataLoader, with the ``for`` statement of the script that drives it.
 
     Attributes:
-        loop: the ``for`` statement that reads it, which the loaders of a ``zip`` share. None if the script
-            calls ``next()``, as it may in the middle of a step.
+        loop: an identifier of the ``for`` statement that reads the loader; zipped loaders have the same one.
+            None if the script calls ``next()`` itself, possibly in the middle of a step.
     """
 
     loop: tuple[int, int] | None
@@ -30,8 +30,10 @@ class LoaderIteration:
         return cls((id(reader), reader.f_lasti) if in_loop else None)
 
     def ends_epoch(self, passes: Sequence[LoaderIteration]) -> bool:
-        """Return whether finishing this DataLoader iteration ends an epoch, given all unfinished ones, oldest
-        first.
+        """Return whether finishing this DataLoader iteration ends an epoch.
+
+        An iteration nested in another loader's ``for`` loop does not. ``passes`` lists the iterations in
+        progress, oldest first.
         """
         if self.loop is None:
             return len(passes) == 1

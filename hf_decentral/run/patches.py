@@ -68,7 +68,7 @@ class ScriptPatches:
             wrap_method(loader, "__iter__", self._iterate_loader)
         wrap_method(BaseProcess, "run", self._run_forked_process)
         self._ddp = DDPPatches(flags)
-        self._hub_variables = _read_hub_variables()
+        self._hub_variables = _read_hub_env_variables()
         register_optimizer_step_post_hook(self._track_optimizer_step)
 
     def finish(self) -> None:
@@ -108,7 +108,7 @@ class ScriptPatches:
         if trains and accelerator not in self._seen:
             self._seen.add(accelerator)
             self._checked, self._trained_in = True, os.getpid()
-            self._warn_of_late_hub_variables()
+            self._warn_of_hub_env_set_after_import()
             if hasattr(accelerator, _PLUGIN):
                 self._warn_if_optim_flag_unused(self._flags.applied)
                 self._flags.warn_of_unused_flags()
@@ -153,7 +153,7 @@ class ScriptPatches:
         if not self._plugins:
             wrap_method(nn.Module, "eval", self._set_eval_mode)
             for name in ("state_dict", "__getstate__"):
-                wrap_method(nn.Module, name, self._read_module_state)
+                wrap_method(nn.Module, name, self._warn_and_get_state_dict)
         for earlier in self._list_live_plugins():
             earlier.mark_superseded()
         self._plugins.append(weakref.ref(plugin))  # a sweep must be able to free its earlier models
@@ -177,7 +177,7 @@ class ScriptPatches:
             plugin.record_eval_call(model)
         return original(model)
 
-    def _read_module_state(self, original: Method, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    def _warn_and_get_state_dict(self, original: Method, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if "destination" not in kwargs:  # state_dict() passes it to submodules
             for plugin in self._list_live_plugins():
                 plugin.warn_if_reading_unaveraged(module)
@@ -190,8 +190,8 @@ class ScriptPatches:
                 "accumadam and accumadamw replace it, in an unmodified Accelerate loop."
             )
 
-    def _warn_of_late_hub_variables(self) -> None:
-        if late := sorted(name for name, _ in _read_hub_variables() - self._hub_variables):
+    def _warn_of_hub_env_set_after_import(self) -> None:
+        if late := sorted(name for name, _ in _read_hub_env_variables() - self._hub_variables):
             warn_once(
                 f"The script set {', '.join(late)} after hf_decentral had imported transformers, which may "
                 "ignore that. Set it in the shell, or before the script's first import of a library."
@@ -213,7 +213,10 @@ class ScriptPatches:
             )
 
     def _warn_if_settings_unused(self) -> None:
-        """Warn at the first optimizer step, or at the end, if no Accelerator has taken the settings."""
+        """Warn if hf_decentral's settings have had no effect because no Accelerator has picked them up.
+
+        It is called at the first optimizer step, and at the script's end.
+        """
         if self._checked:
             return
         self._checked = True
@@ -232,9 +235,10 @@ class ScriptPatches:
             )
 
 
-def _read_hub_variables() -> set[tuple[str, str]]:
-    """Return the ``(name, value)`` pairs of the set ``HF_*`` variables that huggingface_hub and datasets read
-    on import.
+def _read_hub_env_variables() -> set[tuple[str, str]]:
+    """Return the Hub's environment variables that are set, such as ``HF_HOME``, as ``(name, value)`` pairs.
+
+    These are the ones that huggingface_hub and datasets read on import.
     """
     names = ("HF_HOME", "HF_ENDPOINT", "HF_HUB_CACHE", "HF_HUB_OFFLINE", "HF_DATASETS_CACHE")
     return {(name, os.environ[name]) for name in names if name in os.environ}

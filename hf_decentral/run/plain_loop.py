@@ -105,9 +105,7 @@ class PlainLoop:
         )
 
     def _save_state(self, save: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Save a stock Accelerate checkpoint, with one writing process on each disk that the hosts do not
-        share.
-        """
+        """Save a stock Accelerate checkpoint; if the hosts have separate disks, write a copy on each."""
         accelerator, project = self._accelerator, self._accelerator.project_configuration
         automatic = project.automatic_checkpoint_naming
         if self._report.hosts == 1 or not (automatic or output_dir is not None):

@@ -27,9 +27,9 @@ _COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")
 class CallRendezvous:
     """Detects whether all processes make a call, such as ``save_state()``, or only some, without a deadlock.
 
-    It waits until all have arrived, the last rank has gone past the call, or time is up.
-
-    The first verdict is written to the process group's store, so a late process acts as the others did.
+    A caller waits until all processes have arrived, the last rank has skipped the call, or a timeout passes.
+    The first process to decide writes the answer to the process group's store, so that late ones act the same
+    way.
     """
 
     def __init__(self, name: str, seconds: float) -> None:
@@ -85,18 +85,18 @@ class CallRendezvous:
         """Record that this process has reached another collective call, which advances its position in the
         script.
         """
-        self._publish_position([self._position[0] + 1, 0])
+        self._publish_script_progress([self._position[0] + 1, 0])
 
     @_disable_dynamo
     def _record_optimizer_step(self, *_: Any) -> None:
-        self._publish_position([self._position[0], (self._position[1] | 1) + 1])
+        self._publish_script_progress([self._position[0], (self._position[1] | 1) + 1])
 
     def _record_pass_start(self) -> None:
-        self._publish_position(
+        self._publish_script_progress(
             [self._position[0], self._position[1] | 1]
         )  # workers may differ in their passes
 
-    def _publish_position(self, position: list[int]) -> None:
+    def _publish_script_progress(self, position: list[int]) -> None:
         # One process that went past a call settles it, so only one writes; the store sends no reply.
         if self._is_last and position != self._position:
             with suppress(RuntimeError):  # training does not need the store
@@ -111,18 +111,21 @@ class CallRendezvous:
         self._previous[site] = key
         # Wait only once at a site that some processes never reach.
         deadline = time.monotonic() + (
-            self._seconds if previous is None or self._have_all_arrived(previous) else 0
+            self._seconds if previous is None or self._have_all_processes_arrived(previous) else 0
         )
         self._store.add(key, 1)
         while (
-            not self._have_all_arrived(key)
+            not self._have_all_processes_arrived(key)
             and not self._has_last_rank_skipped_call()
             and time.monotonic() < deadline
         ):
             time.sleep(0.01)
-        return self._store.compare_set(f"{key}/verdict", "", str(self._have_all_arrived(key))) == b"True"
+        return (
+            self._store.compare_set(f"{key}/verdict", "", str(self._have_all_processes_arrived(key)))
+            == b"True"
+        )
 
-    def _have_all_arrived(self, key: str) -> bool:
+    def _have_all_processes_arrived(self, key: str) -> bool:
         return self._store.add(key, 0) == self._processes
 
     def _has_last_rank_skipped_call(self) -> bool:

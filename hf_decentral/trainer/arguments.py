@@ -129,7 +129,7 @@ def replaced_default_optimizer(args: Any) -> bool:
 def revert_to_default_optimizer(args: Any) -> None:
     """Switch ``--optim`` back to the default AdamW, to resume a checkpoint that holds AdamW's state.
 
-    Release c773a21 trained with AdamW even if ``--algorithm`` implied another optimizer.
+    This is for checkpoints of release c773a21, which used AdamW whatever ``--algorithm`` was.
     """
     warn_once(
         f"The checkpoint holds the state of AdamW, which replaces --optim {_get_optimizer_name(args.optim)}."
@@ -151,7 +151,10 @@ def is_our_optimizer(optim: Any) -> bool:
 
 
 def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
-    """Return the class and keyword arguments of one of our optimizers; ``optim_args`` takes precedence."""
+    """Return the class and constructor arguments of the hf_decentral optimizer that ``--optim`` names.
+
+    Values in ``--optim_args`` override the other training arguments.
+    """
     name, run = parse_optimizer_name(args.optim), resolve_training_settings(args)
     row, known = table.get_row(name), table.list_settings(name)
     values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
@@ -184,7 +187,7 @@ def _parse_optim_args(text: str | None) -> dict[str, Any]:
 
 
 def resolve_training_settings(args: TrainingArguments) -> Settings:
-    """Return the run's settings and their sources, from our or transformers' training arguments."""
+    """Return the hf_decentral settings for a ``TrainingArguments`` object, with where each was set."""
     run = resolve_settings(read_flags(args))
     return run if is_our_optimizer(args.optim) else default_to_all_reduce(run)
 

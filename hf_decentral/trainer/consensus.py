@@ -23,7 +23,7 @@ class StepTimer(TrainerCallback):
         self._running = False
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Start the timer, if it is paused."""
+        """Start timing training steps, unless the timer is already running."""
         if not self._running:
             self.meter.start(state.global_step)
             self._running = True
@@ -42,7 +42,10 @@ class StepTimer(TrainerCallback):
 
 
 class WorkerMetrics:
-    """Collects the per-worker metrics for the Trainer's next log entry; ``losses`` has one per worker."""
+    """Collects the workers' loss range, bytes sent and waiting time for the Trainer's next log entry.
+
+    ``losses`` holds each worker's mean loss since the last entry.
+    """
 
     def __init__(self) -> None:
         self.losses: list[float] = []
@@ -57,15 +60,19 @@ class WorkerMetrics:
         self._shares, self._steps = [], 0
 
     def record_tokens(self, counts: list[int]) -> None:
-        """Record each worker's token count in a step, to undo the Trainer's token weighting of its loss."""
+        """Record each worker's token count in one step.
+
+        The Trainer scales a worker's loss by its share of all tokens. The counts undo that in the log.
+        """
         shares = [len(counts) * count / (sum(counts) or 1) for count in counts]
         self._shares = [a + b for a, b in zip_longest(self._shares, shares, fillvalue=0.0)]
         self._steps += 1
 
     def collect_metrics(self, plugin: DecentralizedPlugin, distance: bool) -> dict[str, Any]:
-        """Return the metrics to add to a log entry. Collective if the consensus ``distance`` is requested.
+        """Return the workers' loss range, bytes sent and waiting time, to add to a log entry.
 
-        The first entry after ``--topology auto`` has decided also names its choice.
+        With ``distance=True`` the call is collective, and adds how far the workers' weights are from their
+        mean. Once ``--topology auto`` has chosen a topology, the next entry also names it.
         """
         shares = [total / self._steps for total in self._shares] or [1.0] * len(self.losses)
         losses = [
@@ -84,7 +91,7 @@ class WorkerMetrics:
 
 
 class WeightAverager:
-    """Loads the average of all workers' weights into a model, skipping it if they are already equal."""
+    """Replaces a model's weights by their average over all workers, unless they are known to be equal."""
 
     def __init__(self, plugin: DecentralizedPlugin) -> None:
         self._plugin = plugin

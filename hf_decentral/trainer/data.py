@@ -27,8 +27,9 @@ logger = logging.getLogger(__name__)
 def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
     """Check that every worker has training data, and agree on one ``output_dir``. Collective.
 
-    A folder named after the current time may differ between workers. Worker 0's is used, except on hosts that
-    save for themselves or cannot see it: these use their first worker's.
+    Workers may start with different folders, for example if the name contains the current time. All then
+    switch to worker 0's. A host uses its own first worker's folder instead if ``save_on_each_node`` is set,
+    or if it cannot see worker 0's.
     """
     gathered = gather((has_length(data) and len(data) == 0, args.output_dir))
     if any(empty for empty, _ in gathered):
@@ -58,7 +59,7 @@ def average_over_shard_group(items: torch.Tensor, accelerator: Accelerator) -> t
 
 
 def check_same_eval_data(loader: Any, gather: Gather) -> None:
-    """Check that all workers evaluate data of the same size, which Accelerate shards. Collective."""
+    """Check that the evaluation data has the same size on all workers, before it is split. Collective."""
     check_same_on_all_workers("the data to evaluate", gather(_describe_loader_size(loader)))
 
 
@@ -73,8 +74,8 @@ def _describe_loader_size(loader: Any) -> str:
 def agree_on_step_counts(gather: Gather, schedule: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the epoch and step counts of the worker with the fewest batches, on all workers. Collective.
 
-    A schedule is what ``Trainer.set_initial_training_values`` returns: epochs, steps in an epoch, examples,
-    training samples, batch size, batches in an epoch, steps.
+    The input and the result are tuples as ``Trainer.set_initial_training_values`` returns them: epochs, steps
+    per epoch, examples, training samples, batch size, batches per epoch, total steps.
     """
     gathered = gather((schedule[5], schedule[0], schedule[1], schedule[6]))
     batches, fewest = [count for count, *_ in gathered], min(gathered)
@@ -154,10 +155,10 @@ def find_stream_resume_position(checkpoint: str, accumulation: int, max_steps: i
 
 
 class RowShardedStream(IterableDataset[Any]):
-    """Hides a stream's shards, so that Accelerate splits it by row.
+    """Wraps a streaming data set so that Accelerate splits it among workers by row, not by file shard.
 
-    Of 3 shards Accelerate would give 2 to the first of 2 workers. The epoch ends when the second runs out, so
-    the same third of the rows would never be read.
+    Splitting by shard can lose data. With 3 shards and 2 workers, one worker gets 2 shards. The epoch ends
+    when the other runs out, so the same third of the rows is never read.
     """
 
     def __init__(self, stream: Any) -> None:
@@ -172,7 +173,10 @@ class RowShardedStream(IterableDataset[Any]):
 
 
 def ensure_even_split(data: Any, workers: int) -> Any:
-    """Return the data, wrapped to be split by row if its shards do not divide among the workers."""
+    """Return a data set that Accelerate will split evenly among the workers.
+
+    A stream whose file shards do not divide evenly is wrapped, so that it is split by row.
+    """
     uneven = isinstance(data, IterableDataset) and getattr(data, "n_shards", workers) % workers
     return RowShardedStream(data) if uneven else data
 

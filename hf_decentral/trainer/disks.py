@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 
 class PerDiskSaveMixin(TrainerMixin):
-    """A Trainer mixin that saves once per disk, whereas the stock Trainer decides by rank."""
+    """A Trainer mixin that saves each checkpoint on every disk, for hosts without shared storage."""
 
     plugin: DecentralizedPlugin
     _writers: list[int] | None = None  # the first process of each disk; None leaves it to the stock Trainer
@@ -73,7 +73,7 @@ class PerDiskSaveMixin(TrainerMixin):
             self._in_checkpoint = False
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        """Finish training, so that the final cleanup of ``save_total_limit=1`` runs on every disk."""
+        """Finish training, deleting the checkpoints beyond ``save_total_limit=1`` on every host's disk."""
         with self._enable_saving_on_writer_ranks():
             return super()._finalize_training(*args, **kwargs)
 

@@ -115,12 +115,12 @@ class ElasticTrainerPatches:
             trainer.args.output_dir = self._output
         return result
 
-    def _get_train_dataloader(self, build: Method) -> Any:
+    def _get_train_dataloader(self, original: Method) -> Any:
         """Return a training loader with this host's share of the batches that DDP would read."""
         trainer, config = self._trainer, self._handler.elastic
         seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
         loader = build_sharded_loader(
-            build, trainer.accelerator, trainer.plugin.settings, lambda: seed, lambda: self._epoch
+            original, trainer.accelerator, trainer.plugin.settings, lambda: seed, lambda: self._epoch
         )
         if loader is not None:
             return loader
@@ -132,7 +132,7 @@ class ElasticTrainerPatches:
         whole = trainer.train_dataset
         own = trainer.train_dataset = shard_dataset(whole, config.slot, config.slots)
         try:
-            loader = build()
+            loader = original()
         finally:
             trainer.train_dataset = whole
         if trainer.num_examples(loader) > len(own):
@@ -191,9 +191,10 @@ class ElasticTrainerPatches:
         trainer._tr_loss.zero_()
 
     def _find_last_saved_step(self) -> int:
-        """Return the step of this host's last checkpoint from an earlier launch; 1 if only a model exists.
+        """Return the step of the last checkpoint that this host saved before it was restarted, or 0.
 
-        Launchers restart hosts, and a script that looks for checkpoints in output_dir misses these.
+        If it saved only a final model, return 1. Each host has its own subfolder, so a script that looks for
+        checkpoints directly in ``output_dir`` does not find these.
         """
         own = Path(self._slot_folder)
         if self._slot_folder in _trained_in or not own.is_dir():
@@ -201,13 +202,13 @@ class ElasticTrainerPatches:
         has_model = any(Path(folder, TRAINING_ARGS_NAME).exists() for folder in (own, self._output))
         return max(self._slot_checkpoints.list_complete(), default=int(has_model))
 
-    def _get_batch_samples(self, get: Method, *args: Any, **kwargs: Any) -> Any:
+    def _get_batch_samples(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Return a step's batches, and a token count averaged over hosts to normalize the loss as in DDP."""
         trainer, handler = self._trainer, self._handler
         handler.begin_step(trainer.state.global_step)
         if trainer.state.global_step + 1 == trainer.state.max_steps:
             handler.request_replica_check()  # hosts compare only inside a step
-        batches, tokens = get(*args, **kwargs)
+        batches, tokens = original(*args, **kwargs)
         counts = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
         if isinstance(handler, ElasticAllReduce) and counts and trainer.args.average_tokens_across_devices:
             # The mean, since the Trainer multiplies the loss only by the processes of its own host.
@@ -215,12 +216,12 @@ class ElasticTrainerPatches:
             tokens = None if tokens is None else torch.tensor(mean, device=trainer.args.device)
         return batches, tokens
 
-    def _training_step(self, step: Method, *args: Any, **kwargs: Any) -> Any:
+    def _training_step(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Run a training step, and return the mean loss of all hosts under All-Reduce, as DDP logs it."""
         if not isinstance(handler := self._handler, ElasticAllReduce):
-            return step(*args, **kwargs)
+            return original(*args, **kwargs)
         handler.loss_offset = 0.0
-        return step(*args, **kwargs) + handler.loss_offset
+        return original(*args, **kwargs) + handler.loss_offset
 
     def _load_rng_state(self, load: Method, checkpoint: str | None) -> None:
         """Skip loading the saved random state: a joining host is seeded from its index and the step."""
@@ -242,7 +243,10 @@ class ElasticTrainerPatches:
             return evaluate(*args, **kwargs)
 
     def _is_evaluation_scheduled(self) -> bool:
-        """Return whether all hosts evaluate at this step, rather than only one that is stopping early."""
+        """Return whether the evaluation schedule is due at this step, so that all hosts evaluate together.
+
+        A host that stops early may evaluate alone, outside the schedule.
+        """
         state, strategy = self._trainer.state, self._trainer.args.eval_strategy
         if strategy == "steps" and state.global_step % state.eval_steps == 0:
             return True
@@ -251,7 +255,10 @@ class ElasticTrainerPatches:
     _predict = _evaluate
 
     def _save_model(self, save: Method, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
-        """Save the model; all but the first live host save to their own folder, as they may share a disk."""
+        """Save the model: to the requested folder on the first live host, to a per-host folder on others.
+
+        This keeps hosts that share a disk from writing the same files.
+        """
         wanted = output_dir or self._output
         if not self._handler.publishes and not Path(wanted).is_relative_to(self._slot_folder):
             logger.warning(
@@ -260,8 +267,8 @@ class ElasticTrainerPatches:
             output_dir = self._slot_folder
         save(output_dir, *args, **kwargs)
 
-    def _is_world_process_zero(self, is_first: Method) -> bool:
-        return bool(is_first()) and self._handler.publishes
+    def _is_world_process_zero(self, original: Method) -> bool:
+        return bool(original()) and self._handler.publishes
 
     def _get_stateful_callbacks(self) -> dict[str, Any]:
         callbacks = self._trainer.callback_handler.callbacks

@@ -34,10 +34,13 @@ _ONLY_IN_COLLECTIVE_BLOCK = ("on_evaluate", "on_log", "on_save")
 
 
 def make_checked_gather(plugin: DecentralizedPlugin, operation: str) -> Gather:
-    """Return a gather function that also checks that all workers are in the same ``operation``.
+    """Return an all-gather function that detects workers which are in different Trainer operations.
 
-    It raises MismatchError if a worker is in another operation, or if ``operation`` names a call such as
-    ``"train()"`` and a worker does not arrive in time. Otherwise a lost worker raises PeerLost.
+    ``operation`` names what this worker is doing. If another worker names something else, the function raises
+    MismatchError.
+
+    If a worker does not answer, it raises PeerLost. For a method that the user calls, such as ``"train()"``,
+    it raises MismatchError instead, since that worker may have skipped the call.
     """
 
     def gather(value: Any) -> list[Any]:
@@ -66,9 +69,11 @@ def make_checked_gather(plugin: DecentralizedPlugin, operation: str) -> Gather:
 class SyncedCallbackHandler(CallbackHandler):
     """A callback handler that makes all workers stop, save, evaluate or log if one's callback asks to.
 
-    Workers communicate only after events that a user's callback handles. The callbacks of transformers decide
-    alike everywhere, except early stopping, which may see a worker's own metrics. ``consensus`` returns a
-    context in which the model holds the workers' average weights, as they were saved.
+    This needs communication only after events handled by a user's callback or by early stopping. The other
+    callbacks of transformers make the same decision on every worker.
+
+    ``consensus`` returns a context in which the model holds the workers' average weights. ``on_save``
+    callbacks run in it, so that they see the weights that were saved.
     """
 
     def __init__(
@@ -89,7 +94,10 @@ class SyncedCallbackHandler(CallbackHandler):
 
     @contextmanager
     def allow_callback_collectives(self) -> Iterator[None]:
-        """Mark a block that all workers enter, so that its log, evaluate and save events may communicate."""
+        """Let log, evaluate and save events synchronize the workers' control flags inside this context.
+
+        All workers must enter it. Outside it, a script may trigger these events on one worker only.
+        """
         before, self._in_collective_block = self._in_collective_block, True
         try:
             yield
@@ -141,12 +149,12 @@ class SyncedCallbackHandler(CallbackHandler):
         }
 
 
-def _acts_same_on_all_workers(kind: type) -> bool:
+def _acts_same_on_all_workers(callback_class: type) -> bool:
     """Return whether a callback class sets the same control flags on all workers.
 
     A class can declare this with the attribute ``decides_alike``.
     """
-    if hasattr(kind, "decides_alike"):
-        return bool(kind.decides_alike)
-    own = kind.__module__.startswith(("transformers.", "hf_decentral."))
-    return own and kind is not EarlyStoppingCallback
+    if hasattr(callback_class, "decides_alike"):
+        return bool(callback_class.decides_alike)
+    own = callback_class.__module__.startswith(("transformers.", "hf_decentral."))
+    return own and callback_class is not EarlyStoppingCallback

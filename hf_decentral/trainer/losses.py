@@ -11,10 +11,12 @@ from hf_decentral.log import warn_once
 
 
 def warn_if_loss_scaled_by_world_size(trainer: Any) -> None:
-    """Warn if this model's logged loss differs by a factor between All-Reduce and gossip.
+    """Warn if this model's logged loss is multiplied by the world size under All-Reduce, but not under
+    gossip.
 
-    With ``average_tokens_across_devices`` the Trainer expects a sum over the labels, divided by their number
-    on all processes, and so multiplies it by the processes. Many models return a plain mean regardless.
+    With ``average_tokens_across_devices``, the Trainer assumes that the model has divided its loss by the
+    token count of all processes, and multiplies by the world size to compensate. Many models return a plain
+    local mean instead.
     """
     plugin, args = trainer.plugin, trainer.args
     own_loss = trainer.compute_loss_func or trainer.label_smoother or not trainer.model_accepts_loss_kwargs

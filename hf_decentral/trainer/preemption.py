@@ -31,7 +31,7 @@ _NEED_MEAN = ("should_evaluate", "should_save")
 
 
 def skip_model_files(trainer: Trainer) -> AbstractContextManager[None]:
-    """Make ``_save_checkpoint``, including a subclass's, skip the model and the push to the Hub."""
+    """Make the Trainer save checkpoints without model files or a push to the Hub, inside this context."""
     return _disable_methods(trainer, "save_model", "_save", "_push_from_checkpoint")
 
 
@@ -50,11 +50,12 @@ def _disable_methods(trainer: Trainer, *names: str) -> Iterator[None]:
 
 
 class SaveOnSignalMixin(TrainerMixin):
-    """A Trainer mixin that saves a checkpoint and exits after a stop signal.
+    """A Trainer mixin that saves a checkpoint and exits after SIGTERM or Ctrl-C.
 
-    It is not a callback, because a callback's stop ends ``train()`` as if the run had finished. Under gossip,
-    an evaluation or checkpoint that is due at the last step would send the whole model, so it is postponed to
-    the start of the resumed run.
+    A callback cannot do this: its stop would end ``train()`` as if the run had finished.
+
+    Under gossip, a regular evaluation or checkpoint first averages the model over the network, which is too
+    slow after a signal. If one is due, it runs at the start of the resumed run instead.
     """
 
     plugin: DecentralizedPlugin
@@ -100,12 +101,12 @@ class SaveOnSignalMixin(TrainerMixin):
             )
 
     def _finish_step_and_exit_if_signalled(
-        self, stock: Callable[..., None], tr_loss: Any, grad_norm: Any, model: Any, trial: Any, *args: Any,
+        self, original: Callable[..., None], tr_loss: Any, grad_norm: Any, model: Any, trial: Any, *args: Any,
         **kwargs: Any,
     ) -> None:  # fmt: skip
         """Log, evaluate and save as usual; then save a checkpoint and exit if a stop signal has arrived."""
         self._postpone_eval_and_save_on_signal()
-        stock(tr_loss, grad_norm, model, trial, *args, **kwargs)
+        original(tr_loss, grad_norm, model, trial, *args, **kwargs)
         # After an epoch's last step a second call follows, with an evaluation that a resume would skip.
         epoch_ends = self.state.global_step != self._seen_step and float(self.state.epoch or 0).is_integer()
         self._seen_step = self.state.global_step
@@ -128,10 +129,10 @@ class SaveOnSignalMixin(TrainerMixin):
             setattr(self.control, flag, not self._stopping)
 
     def _load_rng_and_run_postponed_actions(
-        self, load: Callable[..., None], end_step: Callable[..., None], checkpoint: Any
+        self, load_rng_state: Callable[..., None], log_save_evaluate: Callable[..., None], checkpoint: Any
     ) -> None:
         """Load the saved random state, then run the evaluation or save that a stop signal had postponed."""
-        load(checkpoint)
+        load_rng_state(checkpoint)
         manifest = read_manifest(Path(checkpoint)) if checkpoint else {}
         if not (postponed := manifest.get("postponed")):
             return
@@ -142,7 +143,7 @@ class SaveOnSignalMixin(TrainerMixin):
         trial, ignore_keys = self._train_arguments
         # With save_strategy="best" the evaluation itself may ask for a checkpoint.
         with nullcontext() if may_save else _disable_methods(self, "_save_checkpoint"):
-            end_step(
+            log_save_evaluate(
                 self._tr_loss, None, self.model_wrapped, trial, self.state.epoch, ignore_keys, time.time()
             )
 

@@ -13,7 +13,8 @@ from hf_decentral.engine.reduction import parse_norms_key
 class QuantizationResidualCache:
     """Keeps quantization residuals (error feedback) from one ``train()`` call to the next.
 
-    They are unapplied gradients, so they last as long as the optimizer does.
+    A residual is the rounding error of a gradient, which is added to the next step's gradient. Like optimizer
+    state, it is kept as long as the same optimizer is used.
     """
 
     def __init__(self) -> None:

@@ -76,10 +76,11 @@ def save_on_any_rank(model: Any) -> Iterator[None]:
 def collect_worker_state(
     plugin: DecentralizedPlugin, scheduler: Any, diverged: Sequence[torch.Tensor] = ()
 ) -> State:
-    """Return this worker's weights, optimizer, scheduler and scaler, without the frozen weights.
+    """Return this worker's trainable weights and its optimizer, scheduler and scaler state, for saving.
 
-    Frozen weights are in the saved model or in an adapter's base model, so the file stays as small as the
-    adapter. Those in ``diverged``, such as a teacher's, differ between workers and are included.
+    Frozen weights are left out to keep the file small: the saved model or an adapter's base model has them.
+    The exceptions are the tensors in ``diverged``: frozen ones that differ between workers, such as an EMA
+    teacher's.
     """
     scaler = plugin.accelerator.scaler
     state = snapshot.get_replica_state(plugin.accelerator)
@@ -101,9 +102,10 @@ def write_worker_state(
     diverged: Sequence[torch.Tensor],
     several_disks: bool = False,
 ) -> None:
-    """Write what a stock checkpoint lacks of this process: its own replica, or its quantization residuals.
+    """Add this process's own state to a Trainer checkpoint, so that the run can resume exactly.
 
-    If the hosts share no disk, FSDP's shards are written too.
+    That is its model replica under gossip, or its quantization residuals under All-Reduce. If the hosts share
+    no disk, FSDP's shards are written too.
     """
     if plugin.handler.replicas_differ or (several_disks and plugin.axis is not None):
         checkpoint.write_worker_file(plugin, folder, collect_worker_state(plugin, scheduler, diverged))
@@ -123,7 +125,7 @@ def write_unaveraged_replica(
     plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
     number = models.index(plain)  # a reference model may have been prepared first
     frozen = snapshot.full_state_dict(
-        plain, writing.is_writer, _exclude_base_model(plain, state["frozen"][number])
+        plain, writing.is_writer, _exclude_base_model_keys(plain, state["frozen"][number])
     )
     if writing.is_writer:
         torch.save({"model": number, "weights": frozen}, writing.path / _FROZEN)
@@ -131,7 +133,7 @@ def write_unaveraged_replica(
     checkpoint.write_worker_file(plugin, writing.path, state | {"layouts": layouts})
 
 
-def _exclude_base_model(model: Any, names: Sequence[str]) -> set[str]:
+def _exclude_base_model_keys(model: Any, names: Sequence[str]) -> set[str]:
     """Return ``names`` without the weights of an adapter's base model, which the script loads itself."""
     adapters = set(getattr(model, "peft_config", None) or ())
     return {name for name in names if not adapters or adapters & set(name.split("."))}
@@ -140,7 +142,8 @@ def _exclude_base_model(model: Any, names: Sequence[str]) -> set[str]:
 def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model: Any, resuming: bool) -> None:
     """Load a model from a checkpoint that has each worker's weights but not their average. Collective.
 
-    This loads the frozen weights, and computes the average unless each worker resumes its own replica.
+    Frozen weights are always loaded. Trainable ones are set to the average of the workers' files, except in
+    an exact resume, where each worker loads its own afterwards.
     """
     own = resuming and checkpoint.can_resume_exactly(plugin, read_manifest(folder))
     means = [] if own else replicas.read_averaged_weights(folder, plugin.handler, plugin.accelerator)
@@ -175,7 +178,7 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
 
 
 def has_per_worker_states(plugin: DecentralizedPlugin, folder: Path) -> bool:
-    """Return whether each worker resumes from its own replica, rather than from the stock files."""
+    """Return whether each worker resumes from its own state file, not from the Trainer's standard files."""
     if plugin.handler.replicas_differ or lacks_averaged_weights(folder):
         return bool(checkpoint.list_saved_ranks(folder))
     return read_manifest(folder).get("topology") == plugin.topology and has_all_shards(plugin, folder)
@@ -211,7 +214,7 @@ def rotate_checkpoints(output: str, limit: int | None, best: str | None) -> None
         CheckpointDir(output, TRAINER_PREFIX).rotate(limit, None if best is None else Path(best), folders)
 
 
-def _check_readable(plugin: DecentralizedPlugin, folder: Path) -> None:
+def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Check that every worker can read a checkpoint, ours or the stock Trainer's. Collective.
 
     Raises:
@@ -245,24 +248,24 @@ def resolve_checkpoint(plugin: DecentralizedPlugin, output: str, wanted: Any, st
     directory.recover(rank, plugin.handler.gather, only=named.name if named else None)
     if latest:
         wanted = _has_checkpoint_to_resume(plugin, Path(output)) or not auto
-    _check_all_or_none_resume(plugin.handler.gather(bool(wanted)))
+    _check_workers_agree_on_resuming(plugin.handler.gather(bool(wanted)))
     if not wanted:
         return None
     folder = named or _require_latest_checkpoint(plugin, Path(output))
     if any(plugin.handler.gather(lacks_averaged_weights(folder))):
-        _check_readable(plugin, folder)
+        _check_checkpoint_readable(plugin, folder)
         checkpoint.check_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
     elif not stock or any(plugin.handler.gather((folder / JIT_MARKER).exists())):
-        _check_readable(plugin, folder)
+        _check_checkpoint_readable(plugin, folder)
     else:
-        _check_same_step(plugin, folder)
+        _check_same_checkpoint_step(plugin, folder)
     return str(folder)
 
 
-def _check_all_or_none_resume(resumes: Sequence[bool]) -> None:
+def _check_workers_agree_on_resuming(resumes_by_worker: Sequence[bool]) -> None:
     """Raise if only some workers resume from a checkpoint."""
-    if any(resumes) and not all(resumes):
-        workers = ", ".join(str(worker) for worker, own in enumerate(resumes) if own)
+    if any(resumes_by_worker) and not all(resumes_by_worker):
+        workers = ", ".join(str(worker) for worker, own in enumerate(resumes_by_worker) if own)
         raise CheckpointError(
             f"workers {workers} resume from a checkpoint, and the others would start a new run",
             "all workers resume from the same step; without a shared disk each host needs its own copy",
@@ -270,7 +273,7 @@ def _check_all_or_none_resume(resumes: Sequence[bool]) -> None:
         )
 
 
-def _check_same_step(plugin: DecentralizedPlugin, folder: Path) -> None:
+def _check_same_checkpoint_step(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Raise if the workers found stock Trainer checkpoints of different steps. Collective."""
     try:
         own = f"step {json.loads((folder / TRAINER_STATE_NAME).read_bytes())['global_step']}"

@@ -45,7 +45,7 @@ def _skip_override_under_plain_ddp(method: Method) -> Method:
 
     @wraps(method)
     def call(self: Decentralized, *args: Any, **kwargs: Any) -> Any:
-        if self._is_stock:
+        if self._is_plain_ddp:
             return getattr(super(Decentralized, self), method.__name__)(*args, **kwargs)
         return method(self, *args, **kwargs)
 
@@ -69,7 +69,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
         self._residuals = QuantizationResidualCache()
         self._deferred_errors: list[Exception] | None = None  # a list only while a checkpoint is written
         super().__init__(*args, **kwargs)
-        if getattr(self, "is_distributed_loading_by_transformers", False) and not self._is_stock:
+        if getattr(self, "is_distributed_loading_by_transformers", False) and not self._is_plain_ddp:
             raise LaunchError(
                 "the model was loaded with distributed_config=, so transformers averages its gradients",
                 "gossip and quantized All-Reduce need a model that Accelerate prepares",
@@ -88,7 +88,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
             setattr(self, name, partial(wrapper, getattr(self, name)))
         self._install_stop_signal_hooks()
         save = partial(self._save_on_each_disk, self._save_checkpoint)
-        if not self._is_stock:
+        if not self._is_plain_ddp:
             gather = self._make_gather("a decision of a callback")
             self.callback_handler = lockstep.SyncedCallbackHandler(
                 self.callback_handler, gather, lambda: self._use_averaged_weights("a checkpoint")
@@ -97,7 +97,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
             for name, operation in _ON_CONSENSUS.items():
                 setattr(self, name, self._use_averaged_weights(operation)(getattr(self, name)))
             for name in ("evaluate", "predict"):
-                setattr(self, name, self._use_evaluation_weights()(getattr(self, name)))
+                setattr(self, name, self._use_optimizer_eval_mode()(getattr(self, name)))
             save = partial(self._save_atomically, save)
         self._save_checkpoint = save  # type: ignore[method-assign]
         if self.plugin.elastic is not None:
@@ -135,7 +135,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
         return self.plugin.gossips and self.plugin.workers > 1
 
     @property
-    def _is_stock(self) -> bool:
+    def _is_plain_ddp(self) -> bool:
         return self.plugin.handler.uses_stock_all_reduce or self.plugin.workers == 1
 
     def _make_gather(self, operation: str) -> Gather:
@@ -175,7 +175,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
         place = super()._init_training_state(max_steps, per_epoch, epochs, checkpoint, trial)
         if self.args.max_steps <= 0:
             data.warn_if_epoch_length_changed(self.state, per_epoch)
-        if not self._is_stock and epochs == sys.maxsize and place != (0, 0):
+        if not self._is_plain_ddp and epochs == sys.maxsize and place != (0, 0):
             place = data.find_stream_resume_position(
                 str(checkpoint), self.args.gradient_accumulation_steps, max_steps
             )
@@ -218,7 +218,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
 
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
         """Count a step's labelled tokens over all workers, using a gather that has a timeout."""
-        if self._is_stock:
+        if self._is_plain_ddp:
             with self.plugin.handler.time_communication_wait():
                 return super()._get_num_items_in_batch(batch_samples, device)
         gather, stock_gather = self._make_gather("the next batches of the data"), self.accelerator.gather
@@ -246,8 +246,8 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
             yield
 
     @contextmanager
-    def _use_evaluation_weights(self) -> Iterator[None]:
-        """Put a schedule-free optimizer into eval mode, outside the averaged context that would undo it."""
+    def _use_optimizer_eval_mode(self) -> Iterator[None]:
+        """Switch a schedule-free optimizer to its evaluation weights; enter this before averaging them."""
         if callable(getattr(self.optimizer, "eval", None)):
             cast(Any, self.optimizer).eval()
         yield
@@ -256,7 +256,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
         self, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
     ) -> Any:
         """Run ``evaluation_loop`` without counting the rows that pad the last batch in the metrics."""
-        if not self._is_stock:
+        if not self._is_plain_ddp:
             data.check_same_eval_data(dataloader, self._make_gather(_ON_CONSENSUS["evaluate"]))
         # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
         self.gather_function = partial(
@@ -282,18 +282,18 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
         return handler.allow_callback_collectives() if is_synced else nullcontext()
 
     def _log_save_evaluate(
-        self, stock: Callable[..., None], tr_loss: torch.Tensor, *args: Any, **kwargs: Any
+        self, original: Callable[..., None], tr_loss: torch.Tensor, *args: Any, **kwargs: Any
     ) -> None:
-        """Run ``_maybe_log_save_evaluate`` with the workers' losses gathered and callbacks in lockstep."""
+        """Gather the workers' losses, then log, save and evaluate as due, with callbacks synchronized."""
         steps = self.state.global_step - self._globalstep_last_logged
-        if self.control.should_log and steps > 0 and not self._is_stock:
+        if self.control.should_log and steps > 0 and not self._is_plain_ddp:
             # Before stock gathers, since this error names the worker that was lost.
             self._worker_metrics.losses = self._make_gather("a line of the log")(tr_loss.item() / steps)
         with self._allow_callback_collectives():
-            stock(tr_loss, *args, **kwargs)
+            original(tr_loss, *args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        """Run a scheduled evaluation with the callbacks of all workers in lockstep."""
+        """Run a scheduled evaluation; if a callback then stops or saves on one worker, all do."""
         with self._allow_callback_collectives():
             return super()._evaluate(*args, **kwargs)
 
@@ -311,7 +311,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
 
     @contextmanager
     def _defer_errors(self) -> Iterator[None]:
-        """Defer an error during a checkpoint until its end, so that no rank misses a collective."""
+        """While saving a checkpoint, record errors to raise later, so that no rank skips a collective."""
         try:
             yield
         except Exception as error:
@@ -362,7 +362,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
     def _write_checkpoint(
         self, save: Callable[[], None], folder: Path, diverged: Sequence[torch.Tensor]
     ) -> None:
-        """Write the averaged model and this worker's state, including its ``diverged`` frozen weights."""
+        """Write the averaged model and this worker's state, with its own frozen tensors ``diverged``."""
         with self._use_averaged_weights("a checkpoint"):
             save()
         if getattr(self.args, "save_workers", True):
@@ -375,15 +375,15 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
             raise self._deferred_errors[0]
 
     def _write_unaveraged_checkpoint(
-        self, save: Callable[[], None], writing: CheckpointWriter, diverged: Sequence[torch.Tensor]
+        self, save: Callable[[], None], writer: CheckpointWriter, diverged: Sequence[torch.Tensor]
     ) -> None:
         """Write this worker's own weights and state to a checkpoint, without averaging between workers."""
         with skip_model_files(self), self._defer_errors():
             save()
-        saving.write_unaveraged_replica(self.plugin, writing, self.model, self.lr_scheduler, diverged)
+        saving.write_unaveraged_replica(self.plugin, writer, self.model, self.lr_scheduler, diverged)
         config = getattr(self.model, "config", None)
-        if writing.is_writer and hasattr(config, "save_pretrained"):
-            cast(Any, config).save_pretrained(writing.path)
+        if writer.is_writer and hasattr(config, "save_pretrained"):
+            cast(Any, config).save_pretrained(writer.path)
         if self._deferred_errors:
             raise self._deferred_errors[0]
 
@@ -402,18 +402,18 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
         if not self._agreed:  # first, since the calls below depend on the settings
             self.plugin.check_agreement()
             self._agreed = True
-        gather = self.plugin.handler.gather if self._is_stock else self._make_gather("train()")
+        gather = self.plugin.handler.gather if self._is_plain_ddp else self._make_gather("train()")
         data.check_data_and_output_dir(self.args, self.train_dataset, gather)
         self._find_checkpoint_writer_ranks()
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         checkpoint = saving.resolve_checkpoint(
-            self.plugin, self.args.output_dir, resume_from_checkpoint, self._is_stock
+            self.plugin, self.args.output_dir, resume_from_checkpoint, self._is_plain_ddp
         )
         revertible = checkpoint and self.optimizer is None and arguments.replaced_default_optimizer(self.args)
         if revertible and any(gather(saving.has_adam_state(Path(str(checkpoint))))):
             arguments.revert_to_default_optimizer(self.args)
-        if not self._is_stock:
+        if not self._is_plain_ddp:
             self._residuals.keep(self.plugin.handler, None if checkpoint else self.optimizer)
             self._consensus.mark_synchronized(None)
             self._stream_end = data.StreamEndGuard(self._make_gather("the next batches of the data"))
@@ -430,7 +430,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
     def _load_checkpoint_weights(
         self, load: Callable[..., None], resume_from_checkpoint: str, *args: Any, **kwargs: Any
     ) -> None:
-        """Run ``_load_from_checkpoint``, unless the checkpoint has no model file."""
+        """Load the model's weights as the base Trainer does, unless the checkpoint has no model file."""
         if lacks_averaged_weights(folder := Path(resume_from_checkpoint)):
             saving.load_unaveraged_checkpoint(self.plugin, folder, self.model, resuming=True)
         else:
@@ -462,11 +462,11 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
             with saving.check_loaded_optimizer(self.optimizer, self.plugin.settings.algorithm, checkpoint):
-                self._load_optimizer(checkpoint)
+                self._load_optimizer_state(checkpoint)
 
-    def _load_optimizer(self, checkpoint: str) -> None:
-        """Load the optimizer and scheduler from the workers' files, or else from the stock ones."""
-        if self._is_stock and not lacks_averaged_weights(Path(checkpoint)):
+    def _load_optimizer_state(self, checkpoint: str) -> None:
+        """Load optimizer and scheduler state from per-worker files, or else the Trainer's standard ones."""
+        if self._is_plain_ddp and not lacks_averaged_weights(Path(checkpoint)):
             super()._load_optimizer_and_scheduler(checkpoint)
             return
         if saving.has_per_worker_states(self.plugin, Path(checkpoint)):
