@@ -152,16 +152,18 @@ def no_traceback() -> Iterator[None]:
     except DecentralizedError as error:
         sys.last_value = error  # as for an uncaught error: exit handlers can tell that the run failed
         rank = os.environ.get("RANK", "0")
-        reporter = _elect_reporting_rank(str(error), rank)
+        reporter = _choose_error_printing_rank(str(error), rank)
         message = str(error) if reporter == rank else f"the same as worker {reporter}"
         sys.exit(f"{type(error).__name__} (worker {rank}): {message}")
     except KeyboardInterrupt:
         sys.exit(130)
 
 
-def _elect_reporting_rank(message: str, rank: str) -> str:
-    """Return the rank that prints an error which several workers raise: the first one to register ``message``
-    in the process group's store, or ``rank`` itself if there is no process group.
+def _choose_error_printing_rank(message: str, rank: str) -> str:
+    """Choose which one of the workers that raise the same error prints it, and return its rank.
+
+    The first to register ``message`` in the process group's store wins. Without a process group, return
+    ``rank``, the caller's own.
     """
     distributed = sys.modules.get("torch.distributed")  # not imported for an error of the command line
     if distributed is None or not distributed.is_available() or not distributed.is_initialized():
@@ -175,7 +177,8 @@ def _elect_reporting_rank(message: str, rank: str) -> str:
 def unsupported_period_error(
     algorithm: str | None, rounds: str, period: int, own: bool = False
 ) -> SettingsError:
-    """Return the error for a ``period`` that was given with an algorithm that has none.
+    """Return the error for a ``period`` that was given with an algorithm that has no such setting (the number
+    of steps between averages).
 
     Args:
         algorithm: the algorithm's name, if one was given.
@@ -242,8 +245,8 @@ def worker_mismatch_error(subject: str, majority: str, others: dict[int, str]) -
 
 
 def missing_flag_error(flag: str, why: str) -> SettingsError:
-    """Return the error for a command-line flag that is missing but needed to predict step times; ``why`` says
-    what for.
+    """Return the error for a missing command-line flag that is needed to predict step times. ``why``
+    completes the sentence "it is needed ...".
     """
     return SettingsError(
         f"no {flag} was given",

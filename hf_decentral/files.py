@@ -77,7 +77,9 @@ def read_config_value(path: Path, warn: Callable[[str], None] = logger.warning) 
 
 
 def read_config_nodes(path: Path, warn: Callable[[str], None] = logger.warning) -> yaml.Node:
-    """Read a file as `read_config` does, but keep the values as written, with their line numbers."""
+    """Parse a YAML or JSON config file into YAML nodes, which keep each value's original text and line
+    number. It checks the file as `read_config` does.
+    """
     text = read_text(path)
     with suppress(ValueError, RecursionError):
         json.loads(text)

@@ -83,7 +83,7 @@ class Round:
 
     @cached_property
     def key(self) -> str:
-        """A short hash of the weights, which is the same in every process and run."""
+        """A short hash of the round's mixing weights, which is the same in every process and run."""
         return hashlib.blake2b(repr(self.rows).encode(), digest_size=6).hexdigest()
 
     @cached_property
@@ -109,7 +109,7 @@ class Round:
 
     @cached_property
     def is_symmetric(self) -> bool:
-        """Whether the weights are symmetric: ``w_ij = w_ji`` for all workers."""
+        """Whether the mixing weights are symmetric: ``w_ij = w_ji`` for all workers."""
         weights = [dict(row) for row in self.rows]
         return all(
             abs(weights[j].get(i, 0.0) - weight) <= 1e-12
@@ -178,14 +178,18 @@ class Round:
         return dense
 
     def without(self, dead: Iterable[int]) -> Round:
-        """Return this round with the ``dead`` workers removed and their weights redistributed among the
-        others; a doubly stochastic round stays so.
+        """Return this round with the ``dead`` workers removed and their mixing weights redistributed among
+        the survivors; a doubly stochastic round stays so.
 
-        If the round consists of group means, the survivors of each group take their mean. Otherwise a
-        survivor loses weight from its row (what it received from the dead) and from its column (what it sent
-        to them), and adds the smaller of the two to its own weight. In a symmetric round that restores
-        everything and keeps the survivors' mean, which rescaling the rows would not. In a directed round, the
-        remainder connects the senders of dead workers to their receivers.
+        If the round averages within groups, the survivors of each group average among themselves.
+
+        Otherwise each survivor loses weight from its row of the mixing matrix (what it received from dead
+        workers) and from its column (what it sent to them). It adds the smaller loss to its weight for
+        itself.
+
+        In a symmetric round both losses are equal, so this keeps the survivors' mean; rescaling the rows
+        would not. In a directed round, the rest of the weight links the dead workers' senders to their
+        receivers.
         """
         gone = frozenset(dead)
         if self.groups is not None:

@@ -73,8 +73,9 @@ def parse_python_command(argv: Sequence[str]) -> PythonCommand | None:
 def find_launcher_config() -> Path | None:
     """Return the config file of the ``accelerate launch`` that started this process, or the default one.
 
-    The launcher does not pass the name on, but it is a parent of every worker that it starts (not with
-    mpirun, SLURM or a notebook; ``DECENTRAL_CONFIG=file`` works everywhere).
+    The launcher does not tell its workers the file's name, so it is read from the parent processes' command
+    lines. Under mpirun, SLURM or a notebook the launcher is not a parent; set ``DECENTRAL_CONFIG=file``
+    there, which works everywhere.
     """
     for words, folder in _list_parent_commands():
         flags = _extract_launcher_flags(words)
@@ -170,7 +171,7 @@ def _has_decentral_settings() -> bool:
 
 def _sets_up_training_itself(command: PythonCommand) -> bool:
     """Return whether the command's script imports hf_decentral and sets up training itself, so that the
-    start-up hook must leave it alone.
+    interpreter start-up hook must not restart it through ``hf_decentral.run``.
     """
     source = "" if command.is_module else _read_text(command.program) or ""
     return bool(_OWN_IMPORT.search(source) and _OWN_SETUP.search(source))
@@ -178,7 +179,8 @@ def _sets_up_training_itself(command: PythonCommand) -> bool:
 
 def _is_spawned_by_script(command: PythonCommand) -> bool:
     """Return whether the training script itself, not a launcher, started this worker, as Lightning does.
-    Worker 0 then runs without the start-up hook.
+    Worker 0 is then the user's original process, which this package's interpreter start-up hook did not
+    redirect.
     """
     parents = [] if "TORCHELASTIC_RUN_ID" in os.environ else _list_parent_commands()
     first = parse_python_command(parents[0][0][1:]) if parents else None

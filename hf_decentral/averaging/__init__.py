@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     )
 
 
-def _make_alias_builder(text: str) -> Callable[..., Averaging]:
+def _make_builder_for_method_alias(text: str) -> Callable[..., Averaging]:
     """Return a function that builds the averaging method which a short name stands for. ``text`` is a
     template such as ``"choco(top_k({}), {})"``, filled with the function's arguments.
     """
@@ -52,7 +52,7 @@ TABLE = NameTable(
             (1.0,),
         ),
         "bf16": Entry(
-            _make_alias_builder("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"
+            _make_builder_for_method_alias("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"
         ),
         "blend": Entry(
             ".averaging.anchored.blend",
@@ -90,20 +90,22 @@ TABLE = NameTable(
             "an outer step with Nesterov momentum: diloco([codec,] rate, momentum)",
             (0.7, 0.9),
         ),
-        "fp16": Entry(_make_alias_builder("deepsqueeze(fp16)"), "parameters in float16, with error feedback"),
+        "fp16": Entry(
+            _make_builder_for_method_alias("deepsqueeze(fp16)"), "parameters in float16, with error feedback"
+        ),
         "gradient_tracking": Entry(
             ".averaging.gradient_tracking.gradient_tracking",
             "steps along an estimate of the mean gradient; twice the bytes",
         ),
         "int4": Entry(
-            _make_alias_builder("choco(int4)"), "differences in 4 bits, one scale per 128 elements"
+            _make_builder_for_method_alias("choco(int4)"), "differences in 4 bits, one scale per 128 elements"
         ),
         "int8": Entry(
-            _make_alias_builder("deepsqueeze(int8)"),
+            _make_builder_for_method_alias("deepsqueeze(int8)"),
             "8 bits, one scale per 128 elements, with error feedback",
         ),
         "low_rank": Entry(
-            _make_alias_builder("choco(low_rank({}), {})"),
+            _make_builder_for_method_alias("choco(low_rank({}), {})"),
             "low-rank approximations of the differences: low_rank(rank, gamma)",
             (4, 0.2),
         ),
@@ -155,7 +157,7 @@ TABLE = NameTable(
             (8, 0.5),
         ),
         "random_k": Entry(
-            _make_alias_builder("choco(random_k({}), {})"),
+            _make_builder_for_method_alias("choco(random_k({}), {})"),
             "a random slice of the differences: random_k(fraction, gamma)",
             (0.1, 0.1),
         ),
@@ -181,7 +183,7 @@ TABLE = NameTable(
             (4, 0.7, 0.9, 0.5),
         ),
         "top_k": Entry(
-            _make_alias_builder("choco(top_k({}), {})"),
+            _make_builder_for_method_alias("choco(top_k({}), {})"),
             "the largest differences: top_k(fraction, gamma)",
             (0.05, 0.1),
         ),
@@ -231,7 +233,7 @@ def build(name: str) -> Averaging:
     except ValueError:
         raise _wrong_arguments_error(name, base_name, row.defaults) from None
     call, options = _extract_codec_argument(name, call)
-    method: Averaging = row.make(*_resolve_arguments(name, call, row.defaults), **options)
+    method: Averaging = row.make(*_resolve_method_arguments(name, call, row.defaults), **options)
     return method
 
 
@@ -253,7 +255,7 @@ def _extract_codec_argument(text: str, call: ParsedCall) -> tuple[ParsedCall, di
     return ParsedCall(call.name, numbers), {"codec": codecs.TABLE[named[0].name].make()}
 
 
-def _resolve_arguments(text: str, call: ParsedCall, defaults: tuple[Any, ...]) -> list[Any]:
+def _resolve_method_arguments(text: str, call: ParsedCall, defaults: tuple[Any, ...]) -> list[Any]:
     """Validate the arguments of a method or codec, fill in defaults, and build any codec among them."""
     given = call.arguments or ()
     values: list[Any] = []
@@ -264,7 +266,7 @@ def _resolve_arguments(text: str, call: ParsedCall, defaults: tuple[Any, ...]) -
             if not isinstance(codec, ParsedCall):
                 raise _wrong_arguments_error(text, call.name, defaults)
             row = _get_codec_entry(text, codec.name)
-            numbers = _resolve_arguments(text, codec, row.defaults)
+            numbers = _resolve_method_arguments(text, codec, row.defaults)
             values.append(row.make(*numbers))
             gamma = row.gamma(*numbers)
         elif k < len(given):
@@ -287,8 +289,10 @@ def _resolve_arguments(text: str, call: ParsedCall, defaults: tuple[Any, ...]) -
 
 
 def _has_type_of_default(value: Any, default: Any) -> bool:
-    """Return whether an argument of an averaging expression is a number of the same kind as its default.
-    Codec arguments always pass, since they are checked elsewhere.
+    """Return whether ``value``, an argument in a string such as ``"slowmo(0.5)"``, has the type of its
+    default: a finite number, and a whole one if the default is an int.
+
+    A string default stands for a codec. Codecs are checked elsewhere, so any value passes.
     """
     if isinstance(default, str):
         return True

@@ -1,4 +1,11 @@
-"""AL-DSGD: every worker is pulled towards its neighbours of lowest loss and of highest degree."""
+"""AL-DSGD: every worker is pulled towards its neighbours of lowest loss and of highest degree.
+
+All workers' losses are exchanged to choose the leaders. A worker that is its own leader is not pulled. The
+pulls change the workers' mean, and a leader sends its parameters once more to each worker that it pulls.
+
+The paper also cycles through several graphs and gives leaders a larger mixing weight; here that is left to
+the topology.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +30,12 @@ def al_dsgd(best: float, degree: float) -> Averaging:
     """Return the averaging method AL-DSGD (He et al. 2024, arXiv 2405.11389), which also pulls each worker
     towards two leaders: its neighbour of lowest loss and its neighbour of highest degree.
 
-    ``x <- M (x + u - lr best (x - x_b) - lr degree (x - x_d))``; the pulls use the parameters from before the
-    local update ``u``.
+    ``x <- M (x + u - lr best (x - x_b) - lr degree (x - x_d))``; ``M`` is the mixing matrix, and the pulls
+    use the parameters from before the local update ``u``.
 
-    Among a worker and its senders in a round, ``b`` has the lowest loss and ``d`` the most senders; if none
-    beats the worker itself, there is no pull. Set ``gossip(optimizer).loss`` to the loss of each worker of
-    this process (``[W]``) before ``step()``; all workers' losses are exchanged. A worker whose loss is
-    missing or not finite never leads. The pulls do not keep the workers' mean. A leader sends its parameters
-    once more to each follower. The paper also cycles through several graphs and gives leaders a larger
-    weight, which is left to the topology here.
+    The leaders are chosen among a worker and those it receives from: ``b`` has the lowest loss, and ``d`` the
+    most incoming edges. Before ``step()``, set ``gossip(optimizer).loss`` to the loss of each worker of this
+    process (``[W]``). A worker whose loss is missing or not finite never leads.
 
     Args:
         best: strength of the pull towards the lowest loss, 0 or more.
@@ -47,10 +51,12 @@ def al_dsgd(best: float, degree: float) -> Averaging:
         if strength and not round.idle:
             if "everybody" not in state.scratch:
                 state.scratch["everybody"] = Round.average([range(round.workers)], round.workers)
-            losses = yield Send(state.scratch["everybody"], _pack_losses(x, round.workers, state))
+            losses = yield Send(
+                state.scratch["everybody"], _pack_losses_for_all_reduce(x, round.workers, state)
+            )
             ranks = [loss if isfinite(loss) else inf for loss in losses[0].tolist()]
-            pull = _build_leader_round(
-                _find_best_neighbours(round, ranks),
+            pull = _build_round_from_best_neighbours(
+                _find_lowest_score_neighbours(round, ranks),
                 _find_highest_degree_neighbours(round, state),
                 best / strength,
             )
@@ -71,7 +77,7 @@ def al_dsgd(best: float, degree: float) -> Averaging:
     )
 
 
-def _pack_losses(x: Tensor, num_workers: int, state: State) -> Tensor:
+def _pack_losses_for_all_reduce(x: Tensor, num_workers: int, state: State) -> Tensor:
     """Return the payload that shares all workers' losses in one All-Reduce: a row for each local worker, with
     its loss in the column of its index and zeros elsewhere.
     """
@@ -101,7 +107,7 @@ def _warn_missing_loss() -> None:
     )
 
 
-def _find_best_neighbours(round: Round, scores: Sequence[float]) -> list[int]:
+def _find_lowest_score_neighbours(round: Round, scores: Sequence[float]) -> list[int]:
     """Return, for each worker, the neighbour with the lowest score (such as the loss), or the worker itself
     if no neighbour's is lower.
     """
@@ -122,12 +128,14 @@ def _find_highest_degree_neighbours(round: Round, state: State) -> list[int]:
     cached = state.scratch.get("connected")
     if cached is None or cached[0] is not round:
         degrees = [-float(sum(j != i for j, _ in row)) for i, row in enumerate(round.rows)]
-        cached = state.scratch["connected"] = round, _find_best_neighbours(round, degrees)
+        cached = state.scratch["connected"] = round, _find_lowest_score_neighbours(round, degrees)
     leaders: list[int] = cached[1]
     return leaders
 
 
-def _build_leader_round(loss_leaders: Sequence[int], degree_leaders: Sequence[int], share: float) -> Round:
+def _build_round_from_best_neighbours(
+    loss_leaders: Sequence[int], degree_leaders: Sequence[int], share: float
+) -> Round:
     """Return the round in which each worker receives a mix of two neighbours' parameters: ``share`` from the
     one with the lowest loss, and the rest from the one with the highest degree.
     """

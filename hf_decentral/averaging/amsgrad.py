@@ -1,4 +1,7 @@
-"""Decentralized AMSGrad, whose second moments are averaged across the workers."""
+"""Decentralized AMSGrad, whose second moments are averaged across the workers.
+
+If each worker scaled its steps by its own second moment, they could agree on a point that is not an optimum.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,11 @@ _STATE = ("first", "second", "largest", "tracked")
 
 
 def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
-    """Return decentralized AMSGrad (Chen et al. 2021, arXiv 2109.03194, algorithm 3).
-
-    With purely local moments each worker has its own metric, and the workers may agree on a point that is not
-    an optimum. Here the second moments are tracked by an average that is sent with the parameters: ``u <- M
-    u``, then ``x <- M x - lr m / sqrt(max(u, least))``, then ``u <- u + v+ - v``, where ``v`` is the largest
-    second moment so far. The sum of ``u`` over the workers equals that of ``v``. The gradient is replaced by
+    """Return decentralized AMSGrad (Chen et al. 2021, arXiv 2109.03194, algorithm 3), in which each worker
+    sends, with its parameters ``x``, an estimate ``u`` of the workers' mean second moment.
+    With the mixing matrix ``M`` and the first moment ``m``: ``u <- M u``, then
+    ``x <- M x - lr m / sqrt(max(u, least))``. Then ``u`` grows by the increase of ``v``, the worker's largest
+    second moment so far, so ``u`` and ``v`` have the same sum over the workers. The gradient is replaced by
     the update direction, so the local optimizer must be plain SGD.
 
     Args:

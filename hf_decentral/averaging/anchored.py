@@ -62,11 +62,12 @@ def palsgd(eta: float, rate: float, momentum: float) -> Averaging:
     """Return the averaging method PALSGD: DiLoCo that also pulls the parameters ``x`` towards the last
     synchronized model (the anchor) after every step, by ``x += lr eta (anchor - x)``.
 
-    This is the expectation of PALSGD's pull (arXiv 2504.18454), which replaces steps at random.
+    The paper (arXiv 2504.18454) replaces randomly chosen steps by a pull; this applies the expected pull in
+    every step.
 
     Args:
         eta: strength of the pull.
-        rate, momentum: of the outer step.
+        rate, momentum: the learning rate and momentum of DiLoCo's outer optimizer.
     """
     if eta < 0:
         raise out_of_range("eta", eta, "0 or more", "0 is DiLoCo")

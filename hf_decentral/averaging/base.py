@@ -68,7 +68,7 @@ def needs(*checks: Check, push: bool = False) -> Check:
 
     Args:
         checks: functions of the plan that raise a SettingsError; this module has the common ones.
-        push: the method supports push-sum rounds, in which only the columns of the weights sum to one.
+        push: the method supports push-sum rounds, in which only the columns of the mixing matrix sum to one.
     """
 
     def check(plan: Plan) -> None:
@@ -143,8 +143,8 @@ class Averaging:
 
     @property
     def works_with_parameter_rules(self) -> bool:
-        """Whether this method can be used beside others through per-parameter rules. That holds if it only
-        changes how parameters are sent, and not gradients or steps.
+        """Whether some parameters of a model can use this averaging method while others use another. That
+        holds if it only changes how parameters are sent, and leaves gradients and optimizer steps alone.
         """
         hooks = self.gradient, self.measure, self.land
         return not (any(hooks) or self.informed or self.single or self.scales)
@@ -155,8 +155,9 @@ class Averaging:
         return self.prepare is not None or self.gradient is not None
 
     def __call__(self, x: Tensor, round: Round, state: State) -> Exchange:
-        """Return the generator that runs one round on the parameters ``x``. A background method skips rounds
-        without communication, and empty buckets.
+        """Return the generator that runs one round on the parameters ``x``. For a method that runs on the
+        background thread, the generator just returns ``x`` if the round has no communication or ``x`` is
+        empty.
         """
         if self.background and (round.idle or not x.shape[1]):
             return _skip_exchange(x)
@@ -186,15 +187,15 @@ class Plan:
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
 
     def for_rule(self, rule: int) -> Plan:
-        """Return the plan for the parameters that match the per-parameter averaging rule with this number; 0
-        gives the default plan.
+        """Return the gossip settings for the parameters that override the default averaging method. ``rule``
+        is the 1-based number of their override in the ``averaging`` string; 0 gives the default settings.
         """
         return self.others.get(rule, self)
 
     @property
     def extra_delay(self) -> int:
-        """The number of optimizer steps by which ``delay`` postpones applying an average, beyond the one step
-        (adapt-while-combine) or none that the order needs anyway.
+        """The number of optimizer steps by which the ``delay`` setting postpones applying an average, beyond
+        the minimum. That minimum is 1 if averaging overlaps the step (adapt-while-combine), else 0.
         """
         return 0 if self.delay is None else self.delay - self.order.least_delay
 
@@ -266,7 +267,7 @@ def _averages_all_workers(topology: Topology) -> bool:
 
 
 def check_symmetric_rounds(plan: Plan) -> None:
-    """Check that every round's weights are symmetric."""
+    """Check that the mixing matrix of every round of the plan's topology is symmetric."""
     if not all(round.is_symmetric for round in plan.topology.list_active_rounds()):
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {plan.topology.name!r}, whose weights "

@@ -30,7 +30,7 @@ def deepsqueeze(codec: Codec, gamma: float = 1.0) -> Averaging:
 
     ``v = x + d;  d <- v - C(v);  x_i <- x_i + gamma (sum_j w_ij C_j - C_i)``
 
-    Use it with accurate codecs only, since each round's error shows in the parameters.
+    Use it with accurate codecs only, since each round adds its compression error to the parameters.
 
     Args:
         gamma: consensus step size; 1 for accurate codecs, smaller for coarser ones.
@@ -45,7 +45,7 @@ def deepsqueeze(codec: Codec, gamma: float = 1.0) -> Averaging:
         if "lost" in state:
             moved.add_(state["lost"])
         encode_worker_messages(fitted, moved, messages, state)
-        yield from _exchange_differences(fitted, round, messages, moved)
+        yield from _exchange_and_compute_consensus_update(fitted, round, messages, moved)
         if "lost" not in state:
             state["lost"] = torch.zeros_like(moved)
         for own, lost, message, step in zip(x, state["lost"], messages, moved, strict=True):
@@ -89,7 +89,7 @@ def choco(codec: Codec, gamma: float) -> Averaging:
         messages, moved = get_message_buffers(x, fitted, state)
         torch.sub(x, known, out=moved)
         encode_worker_messages(fitted, moved, messages, state)
-        yield from _exchange_differences(fitted, round, messages, moved)
+        yield from _exchange_and_compute_consensus_update(fitted, round, messages, moved)
         for own, message, row in zip(known, messages, range(len(x)), strict=True):
             fitted.add_(own, message, 1.0)
             for span in iter_cache_sized_slices(own):
@@ -106,8 +106,8 @@ def count_message_bytes(x: Tensor, state: State) -> int:
 
 
 def _prepare_codec(x: Tensor, codec: Codec, layout: Sequence[Span], state: State) -> None:
-    """Adapt the codec to a bucket's parameter shapes and store it in ``state``. Raise a SettingsError unless
-    its error is smaller than its input and its messages save bytes.
+    """Adapt the codec to a bucket's parameter shapes and store it in ``state``. Raise a SettingsError if its
+    compression error can be as large as its input, or if its messages are larger than the raw parameters.
     """
     fitted, numel, width = codec.fit(layout), x.shape[1], x.element_size()
     if numel and fitted.contraction(numel) <= 0:
@@ -123,7 +123,9 @@ def _prepare_codec(x: Tensor, codec: Codec, layout: Sequence[Span], state: State
     state.scratch["codec"] = fitted
 
 
-def _exchange_differences(codec: Codec, round: Round, messages: Tensor, out: Tensor) -> Exchange:
+def _exchange_and_compute_consensus_update(
+    codec: Codec, round: Round, messages: Tensor, out: Tensor
+) -> Exchange:
     """Exchange compressed messages with the neighbours, and write each worker's consensus update to ``out``:
     the weighted average of the decoded messages minus its own decoded message.
     """

@@ -19,12 +19,14 @@ def d2() -> Averaging:
     data cause. With the mixing matrix ``M``: ``x <- M (h + c);  c <- x - h``.
 
     ``h`` are the parameters after the local step of any optimizer, and ``c`` is the correction. For SGD these
-    are the iterates of ``x+ = M (2 x - x- - lr (g - g-))`` (Tang et al. 2018, arXiv 1803.07068; Yuan et al.
-    2017, arXiv 1702.05122), which reach the exact optimum with a constant rate and the bytes of a plain
-    average. The weights must be static, with eigenvalues above -1/3, as in ``lazy(ring)``. ``c`` accumulates
+    are the iterates of ``x_next = M (2 x - x_prev - lr (g - g_prev))`` (Tang et al. 2018, arXiv 1803.07068;
+    Yuan et al. 2017, arXiv 1702.05122). They reach the exact optimum with a constant learning rate, and send
+    no more than a plain average.
+
+    ``M`` must be the same in every step, with eigenvalues above -1/3, as in ``lazy(ring)``. ``c`` accumulates
     the rounding error of all rounds, so long runs need float32 or better.
     """
-    check = needs(orders("atc"), check_static_weights, _check_topology_is_stable)
+    check = needs(orders("atc"), check_static_weights, _check_d2_is_stable_on_topology)
     return Averaging(_run_d2_round, make_state_initializer("correction"), check, joins=False, delays=False)
 
 
@@ -36,7 +38,7 @@ def _run_d2_round(x: Tensor, round: Round, state: State) -> Exchange:
     return x.copy_(sums)
 
 
-def _check_topology_is_stable(plan: Plan) -> None:
+def _check_d2_is_stable_on_topology(plan: Plan) -> None:
     topology = plan.topology
     factor = compute_d2_growth_factor(topology(0).matrix()) if topology.workers > 1 else 0.0
     if not factor < 1 - _SLACK:
@@ -52,8 +54,8 @@ def compute_d2_growth_factor(weights: Tensor) -> float:
     """Return the worst-case factor by which a D2 step without gradients multiplies the differences between
     workers, for the mixing matrix ``M`` in ``weights``. D2 is stable if it is below 1.
 
-    That is the largest root of ``z^2 - 2 l z + l`` over the eigenvalues ``l`` of ``M`` without the mean; for
-    real ones it is below 1 from -1/3 on, exclusive, up to 1.
+    The factor is the largest absolute root of ``z^2 - 2 l z + l`` over the eigenvalues ``l`` of ``M``,
+    leaving out the eigenvalue 1 of the workers' mean. For a real ``l`` it is below 1 if ``-1/3 < l < 1``.
     """
     rest = weights - 1.0 / len(weights)
     solve = torch.linalg.eigvalsh if torch.equal(rest, rest.T) else torch.linalg.eigvals

@@ -19,11 +19,13 @@ def dc_s3gd(lam: float) -> Averaging:
     """Return the averaging method DC-S3GD (Rigazzi 2019, arXiv 1911.02516), which corrects the gradient ``g``
     for having been computed before the average arrived: ``g <- g + lam' g g D``.
 
-    ``D`` is the average minus the worker's own parameters; the paper uses topology ``complete``. In
-    adapt-while-combine a step starts from the average, with a gradient computed before it. ``g g``
-    approximates the Hessian's diagonal, so the result approximates the gradient at the average. ``lam'`` is
-    ``lam |g| / |g g D|``, with Euclidean norms over a worker's whole gradient. A gradient that was computed
-    after the average arrived (because of ``gossip(optimizer).combine()``) is not corrected.
+    When averaging overlaps the backward pass, a step starts from the average but uses a gradient from the
+    worker's own parameters. ``D`` is the average minus those parameters, and the elementwise square ``g g``
+    approximates the Hessian's diagonal. So the result approximates the gradient at the average.
+
+    ``lam'`` is ``lam |g| / |g g D|``, with Euclidean norms over a worker's whole gradient. The paper uses
+    topology ``complete``. If ``gossip(optimizer).combine()`` applied the average before the gradient was
+    computed, no correction is made.
 
     Args:
         lam: norm of the correction, as a multiple of the gradient's; 0 or more.

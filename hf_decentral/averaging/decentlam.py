@@ -33,9 +33,11 @@ def decentlam(beta: float) -> Averaging:
 
     ``g~ = (x - M (x - lr g)) / lr;  m <- beta m + g~;  x <- x - lr m``
 
-    For any ``beta`` it converges to the same point as plain averaging with the same rate, whereas local
-    momentum has the bias of the rate ``lr / (1 - beta)``. The weights must be symmetric and static: with
-    alternating rounds, the momentum of the differences grows without bound.
+    Gossip SGD converges to a point whose bias grows with the learning rate, and ordinary momentum raises that
+    bias as if the rate were ``lr / (1 - beta)``. DecentLaM keeps the bias of ``lr`` for any ``beta``.
+
+    ``M`` must be symmetric and the same in every step; otherwise the differences between workers can grow
+    without bound.
 
     Args:
         beta: momentum, in [0, 1).
@@ -55,7 +57,9 @@ def decentlam(beta: float) -> Averaging:
     return Averaging(
         exchange,
         make_state_initializer("momentum", before=True),
-        needs(orders("atc"), check_static_weights, _check_symmetric_weights, check_sgd_without_momentum),
+        needs(
+            orders("atc"), check_static_weights, _check_mixing_matrix_is_symmetric, check_sgd_without_momentum
+        ),
         informed=True,
         single=True,
         joins=False,
@@ -64,7 +68,7 @@ def decentlam(beta: float) -> Averaging:
     )
 
 
-def _check_symmetric_weights(plan: Plan) -> None:
+def _check_mixing_matrix_is_symmetric(plan: Plan) -> None:
     weights = plan.topology(0).matrix()
     if not torch.allclose(weights, weights.T, rtol=0, atol=1e-12):
         raise SettingsError(

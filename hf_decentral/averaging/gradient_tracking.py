@@ -27,11 +27,11 @@ def gradient_tracking() -> Averaging:
     """
     prepare = make_state_initializer("correction", before=True)
     return Averaging(
-        _run_tracking_round, prepare, needs(orders("atc")), informed=True, joins=False, delays=False
+        _run_gradient_tracking_round, prepare, needs(orders("atc")), informed=True, joins=False, delays=False
     )
 
 
-def _run_tracking_round(x: Tensor, round: Round, state: State) -> Exchange:
+def _run_gradient_tracking_round(x: Tensor, round: Round, state: State) -> Exchange:
     c, before, rate = state["correction"], state["before"], state.local.rate
     if round.idle:  # c stays as it is
         yield Send(round, x, into=x)

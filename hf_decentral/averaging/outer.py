@@ -61,7 +61,7 @@ def slowmo(beta: float, alpha: float) -> Averaging:
         beta: momentum, 0 or more and below 1.
         alpha: outer learning rate.
     """
-    _check_outer_settings(alpha, beta)
+    _check_outer_lr_and_momentum(alpha, beta)
 
     def step(x: Tensor, state: State, span: slice) -> None:
         rate, anchor, momentum = state.local.rate, state["anchor"], state["momentum"]
@@ -77,7 +77,7 @@ def slowmo(beta: float, alpha: float) -> Averaging:
         x.copy_(anchor)
 
     return Averaging(
-        _make_outer_exchange(step),
+        _make_exchange_with_outer_step(step),
         init_outer_optimizer_state,
         _OUTER_CHECK,
         joins=False,
@@ -98,7 +98,7 @@ def diloco(rate: float, momentum: float, codec: Codec | None = None) -> Averagin
     if codec is not None:
         return _build_compressed_diloco(codec, rate, momentum)
     return Averaging(
-        _make_outer_exchange(_make_nesterov_step(rate, momentum)),
+        _make_exchange_with_outer_step(_make_nesterov_step(rate, momentum)),
         init_outer_optimizer_state,
         _OUTER_CHECK,
         joins=False,
@@ -116,10 +116,10 @@ def sparseloco(density: float, rate: float, decay: float) -> Averaging:
     Args:
         density: fraction of each 64 x 64 block that ``C`` keeps, in 2 bits per element.
         rate: outer learning rate.
-        decay: of the residual, per round.
+        decay: the factor by which ``e`` is multiplied in each round.
     """
     check_fraction(density=density)
-    _check_outer_settings(rate, 0.0)
+    _check_outer_lr_and_momentum(rate, 0.0)
     if not 0 <= decay <= 1:
         raise out_of_range("decay", decay, "from 0 to 1", "0.95 is common")
 
@@ -137,14 +137,15 @@ def noloco(rate: float, momentum: float) -> Averaging:
     """Return the averaging method NoLoCo (Kolehmainen et al. 2025, arXiv 2506.10911): a DiLoCo-style outer
     step with a few neighbours instead of an All-Reduce. A worker's anchor is its model after the last round.
 
-    ``m <- mu m + rate (sum_j w_ij x_j - anchor_i);  anchor <- anchor + m``. The paper sends anchor and update
-    separately; with one rate for the update and for the pull towards other anchors, their sum is enough.
+    ``m <- mu m + rate (sum_j w_ij x_j - anchor_i);  anchor <- anchor + m``. The paper sends the anchor and
+    the local update separately. Here both have the same learning rate, so only their sum, the parameters
+    ``x``, is sent.
 
     Args:
         rate: outer learning rate.
         momentum: outer heavy-ball momentum.
     """
-    _check_outer_settings(rate, momentum)
+    _check_outer_lr_and_momentum(rate, momentum)
 
     def step(x: Tensor, state: State, span: slice) -> None:
         anchor, velocity = state["anchor"], state["momentum"]
@@ -152,7 +153,7 @@ def noloco(rate: float, momentum: float) -> Averaging:
         x.copy_(anchor.add_(velocity))
 
     return Averaging(
-        _make_outer_exchange(step),
+        _make_exchange_with_outer_step(step),
         init_outer_optimizer_state,
         needs(orders("atc")),
         joins=False,
@@ -167,8 +168,9 @@ def streaming_diloco(
     synchronizes one slice (fragment) of the parameters per round. The anchor is the model after the outer
     step.
 
-    The new anchor is mixed with the worker's current parameters: ``(1 - alpha) anchor + alpha x``. A fragment
-    is an equal part of each bucket, and is in flight for the ``delay`` given to ``decentralize``.
+    The new anchor is mixed with the worker's current parameters: ``(1 - alpha) anchor + alpha x``. Each
+    parameter bucket is cut into equal fragments. A fragment's average is applied ``delay`` steps (an argument
+    of ``decentralize``) after it was sent.
 
     Args:
         fragments: number of parts, which are synchronized in turn.
@@ -203,12 +205,12 @@ def build_slicewise_averaging(fragments: int, keep: float, outer: OuterStep | No
         state.setdefault("turn", 0)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        part = x[:, _get_fragment_slice(x, state["turn"], fragments)]
+        part = x[:, _get_parameter_slice_for_round(x, state["turn"], fragments)]
         yield Send(round, part, into=part)
         return x
 
     def land(x: Tensor, arrived: Tensor, state: State) -> None:
-        span = _get_fragment_slice(x, state["turn"], fragments)
+        span = _get_parameter_slice_for_round(x, state["turn"], fragments)
         if outer is not None:
             outer(arrived[:, span], state, span)
         if keep:
@@ -224,7 +226,7 @@ def _build_compressed_diloco(codec: Codec, rate: float, momentum: float, fragmen
     """Return DiLoCo with pseudo-gradients that are compressed by ``codec``. Each round updates one of
     ``fragments`` slices of the parameters.
     """
-    _check_outer_settings(rate, momentum)
+    _check_outer_lr_and_momentum(rate, momentum)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         init_error_feedback_state(codec, x, layout, state)
@@ -232,22 +234,22 @@ def _build_compressed_diloco(codec: Codec, rate: float, momentum: float, fragmen
         state.setdefault("turn", 0)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        span = _get_fragment_slice(x, state["turn"], fragments)
+        span = _get_parameter_slice_for_round(x, state["turn"], fragments)
         mean = yield from exchange_compressed_mean(x, round, state, span)
         if mean is not None:
-            x[:, span] = _apply_nesterov(mean, state, span, rate, momentum)
+            x[:, span] = _apply_outer_nesterov_step(mean, state, span, rate, momentum)
         return x
 
     return _make_compressed_method(wrap_with_resync(exchange), prepare)
 
 
-def _check_outer_settings(rate: float, momentum: float) -> None:
+def _check_outer_lr_and_momentum(rate: float, momentum: float) -> None:
     check_decay_factors(momentum=momentum)
     if not rate > 0:
         raise out_of_range("outer rate", rate, "more than 0", "0.7 is common")
 
 
-def _make_outer_exchange(step: OuterStep) -> Callable[[Tensor, Round, State], Exchange]:
+def _make_exchange_with_outer_step(step: OuterStep) -> Callable[[Tensor, Round, State], Exchange]:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
         if not round.idle:
@@ -258,11 +260,11 @@ def _make_outer_exchange(step: OuterStep) -> Callable[[Tensor, Round, State], Ex
 
 
 def _make_nesterov_step(rate: float, momentum: float) -> OuterStep:
-    _check_outer_settings(rate, momentum)
+    _check_outer_lr_and_momentum(rate, momentum)
 
     def step(x: Tensor, state: State, span: slice) -> None:
         x.copy_(
-            _apply_nesterov(
+            _apply_outer_nesterov_step(
                 _compute_pseudo_gradient(x, state["anchor"][:, span], state), state, span, rate, momentum
             )
         )
@@ -270,7 +272,9 @@ def _make_nesterov_step(rate: float, momentum: float) -> OuterStep:
     return step
 
 
-def _apply_nesterov(gradient: Tensor, state: State, span: slice, rate: float, momentum: float) -> Tensor:
+def _apply_outer_nesterov_step(
+    gradient: Tensor, state: State, span: slice, rate: float, momentum: float
+) -> Tensor:
     """Take an outer Nesterov step on the slice ``span`` of the last synchronized model, ``state["anchor"]``,
     and return that slice. ``gradient`` is overwritten.
     """
@@ -302,9 +306,9 @@ def _compute_pseudo_gradient(x: Tensor, anchor: Tensor, state: State) -> Tensor:
     return difference.masked_fill_(anchor == x, 0.0)  # or the infinities of a mask would give NaN
 
 
-def _get_fragment_slice(x: Tensor, turn: int, fragments: int) -> slice:
+def _get_parameter_slice_for_round(x: Tensor, turn: int, fragments: int) -> slice:
     """Return the column slice of ``x`` to synchronize in round number ``turn``, cycling through ``fragments``
-    nearly equal slices. The first ones take the remainder.
+    nearly equal slices. If the columns do not divide evenly, the first slices are one longer.
     """
     size, longer = divmod(x.shape[1], fragments)
     k = turn % fragments

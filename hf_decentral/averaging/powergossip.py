@@ -27,9 +27,11 @@ def powergossip(rank: int) -> Averaging:
 
         P = orthonormal(D Q);  Q <- D^T P;  X_i += w_ij P Q^T;  X_j -= w_ij P Q^T
 
-    That takes two messages, ``X Q`` and ``X^T P``, and is a projection of ``D``. All edges see the same
-    ``X``, and are processed one matching at a time. Vectors, and matrices whose factors would be no smaller,
-    are sent uncompressed. The state is one ``Q`` per neighbour, and there is no step size to tune.
+    That takes two messages, ``X Q`` and ``X^T P``; ``P Q^T`` is a projection of ``D``. A worker exchanges
+    with one neighbour at a time, always from the ``X`` that the round began with.
+
+    Vectors, and matrices whose factors would be no smaller, are sent uncompressed. The state is one ``Q`` per
+    neighbour, and there is no step size to tune.
 
     Args:
         rank: columns of ``P`` and ``Q``.
@@ -37,7 +39,7 @@ def powergossip(rank: int) -> Averaging:
     check_rank(rank)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-        parts = state.scratch["parts"] = _MessageLayout(rank, layout)
+        parts = state.scratch["parts"] = _FactorMessageLayout(rank, layout)
         lengths = (parts.left, parts.left, parts.right, parts.right)  # both messages, own and the partner's
         state.scratch["messages"] = [
             x.new_zeros((len(x), length), dtype=get_state_dtype(x)) for length in lengths
@@ -54,7 +56,7 @@ def powergossip(rank: int) -> Averaging:
             state.scratch[name] = torch.empty_like(state[name])
 
     def message(x: Tensor, state: State) -> int:
-        parts: _MessageLayout = state.scratch["parts"]
+        parts: _FactorMessageLayout = state.scratch["parts"]
         return (parts.left + parts.right) * get_state_dtype(x).itemsize
 
     return Averaging(
@@ -71,14 +73,14 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
     """Run one PowerGossip round: exchange low-rank factors with one neighbour at a time, then update the
     parameters ``x`` and the stored factors.
     """
-    parts: _MessageLayout = state.scratch["parts"]
+    parts: _FactorMessageLayout = state.scratch["parts"]
     first, their_first, second, their_second = state.scratch["messages"]
     name = f"directions {round.key}"
     known, updated = state[name], state.scratch[name]  # [W, matchings, right]
     values = x if x.dtype == known.dtype else get_scratch(state, "wide", x).copy_(x)
     moved = get_scratch(state, "moved", x).zero_()
     for k, swap in enumerate(round.pairwise_rounds):
-        weights = [_get_signed_partner_weight(round, swap, worker) for worker in state.local.workers]
+        weights = [_get_signed_mixing_weight(round, swap, worker) for worker in state.local.workers]
         with record_function("hf_decentral: encode"):
             for own, message, directions in zip(values, first, known[:, k], strict=True):
                 for part in parts.thin:
@@ -93,7 +95,7 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
         for i, weight in enumerate(weights):
             if not weight:
                 continue  # no partner in this matching
-            gap = _compute_partner_difference(first[i], their_first[i], weight)
+            gap = _subtract_pair_messages(first[i], their_first[i], weight)
             for part in parts.thin:
                 left = part.view_left_factor(gap)
                 left.copy_(torch.linalg.qr(left).Q)
@@ -103,7 +105,7 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
         if parts.thin:
             yield Send(swap, second, into=their_second)
             for i, weight in enumerate(weights):
-                gap = _compute_partner_difference(second[i], their_second[i], weight)
+                gap = _subtract_pair_messages(second[i], their_second[i], weight)
                 for part in parts.thin:
                     right, left = part.view_right_factor(gap), part.view_left_factor(their_first[i])
                     part.view_matrix(moved[i]).addmm_(left, right.T, alpha=weight)
@@ -116,25 +118,26 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
     return x
 
 
-def _get_signed_partner_weight(round: Round, swap: Round, worker: int) -> float:
-    """Return the mixing weight that ``worker`` gives to its partner in the pairwise exchange ``swap``. It is
-    negated if the partner has the lower index, and 0 if there is no partner.
+def _get_signed_mixing_weight(round: Round, pairwise_round: Round, worker: int) -> float:
+    """Return the mixing weight that ``worker`` gives to its partner in the pairwise exchange
+    ``pairwise_round``. It is negated if the partner has the lower index, and 0 if there is no partner.
     """
-    partner = swap.rows[worker][0][0]
+    partner = pairwise_round.rows[worker][0][0]
     if partner == worker:
         return 0.0
     weight = dict(round.rows[worker])[partner]
     return weight if worker < partner else -weight
 
 
-def _compute_partner_difference(own: Tensor, theirs: Tensor, weight: float) -> Tensor:
-    """Return the difference of two partners' messages, written into ``theirs``: always that of the worker
-    with the higher index minus the other's, as the sign of ``weight`` tells.
+def _subtract_pair_messages(own_message: Tensor, partner_message: Tensor, weight: float) -> Tensor:
+    """Subtract the messages of two neighbours, and return the result in ``partner_message``. Both compute the
+    higher-indexed worker's message minus the other's; a negative ``weight`` says that this worker has the
+    higher index.
 
-    Both sides get the same bits. Entries that are not finite become zero.
+    Both workers get bitwise equal results. Entries that are not finite become zero.
     """
-    theirs.sub_(own)
-    return zero_non_finite_(theirs.neg_() if weight < 0 else theirs)
+    partner_message.sub_(own_message)
+    return zero_non_finite_(partner_message.neg_() if weight < 0 else partner_message)
 
 
 class _FactorizedMatrix(NamedTuple):
@@ -165,15 +168,15 @@ class _FactorizedMatrix(NamedTuple):
         return message[self.second].view(self.columns, -1)
 
 
-class _MessageLayout:
+class _FactorMessageLayout:
     """Where each parameter of a bucket lies in the two messages that PowerGossip neighbours exchange. The
     first holds left factors and uncompressed parameters, the second right factors.
 
     Attributes:
         thin: the matrices that are sent as factors.
         plain: the slices of the other parameters in the bucket, and in the first message.
-        left: elements of the first message.
-        right: elements of the second one.
+        left: the number of elements in the first message.
+        right: the number of elements in the second message.
     """
 
     def __init__(self, rank: int, layout: Sequence[Span]) -> None:
@@ -192,7 +195,7 @@ class _MessageLayout:
                 self.plain.append((place, slice(first, self.left)))
 
 
-def _draw_initial_factors(layout: _MessageLayout, x: Tensor) -> Tensor:
+def _draw_initial_factors(layout: _FactorMessageLayout, x: Tensor) -> Tensor:
     """Return the random right factors from which the power iteration starts, as one flat vector. Each matrix
     has a fixed seed, so all workers draw the same values, whatever the buckets.
     """

@@ -79,11 +79,12 @@ def exchange_compressed_mean(
     A worker compresses ``decay * residual + anchor - x``, where the anchor is the last synchronized model,
     and keeps the compression error as its new residual.
 
-    None means that the round is skipped. Buffers are freed after it, since rounds are many steps apart.
+    Return None instead if a worker has requested an uncompressed resynchronization; the caller then skips the
+    outer step. Buffers are not kept for reuse, since rounds are many steps apart.
 
     Args:
-        span: the part of the bucket that is exchanged.
-        decay: of the residual, per round.
+        span: the slice of the flat parameters to exchange.
+        decay: the factor by which the residual is multiplied in each round.
     """
     codec: Codec = state.scratch["codec"]
     own, residual = x[:, span], state["residual"][:, span]

@@ -20,9 +20,12 @@ def push_sum() -> Averaging:
 
     ``n_i <- sum_j w_ij n_j``, ``w_i <- sum_j w_ij w_j``, ``x_i = n_i / w_i``
 
-    SGP in adapt-then-combine, 1-OSGP in adapt-while-combine (Assran et al. 2018, arXiv 1811.10792). Only the
-    columns of the weights must sum to one; where the rows do too, every ``w_i`` stays one and the rule is the
-    plain average. What the local step added to ``x_i`` is added to ``n_i``; doing so twice adds nothing.
+    This is SGP if workers average after the optimizer step, and 1-OSGP if during it (Assran et al. 2018,
+    arXiv 1811.10792). Only the columns of the mixing matrix ``w_ij`` must sum to one. If its rows do too,
+    every ``w_i`` stays one, which gives the plain average.
+
+    Before mixing, the optimizer's change of ``x_i`` is added to ``n_i``, only once even if the round is
+    restarted.
     """
     return Averaging(
         _run_push_sum_round,
@@ -34,16 +37,17 @@ def push_sum() -> Averaging:
 
 
 def _init_push_sum_state(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-    """Initialize push-sum's state: the numerators to the parameters, and each worker's scalar weight
-    to one.
+    """Initialize push-sum's state, which holds each worker's parameters as a ratio: the numerator starts as
+    the parameters, and the scalar denominator as one.
     """
     if "mass" not in state:
         state["mass"] = torch.cat([x, x.new_ones(len(x), 1)], 1).to(get_state_dtype(x))
 
 
 def _run_push_sum_round(x: Tensor, round: Round, state: State) -> Exchange:
-    """Run one push-sum round: mix numerators and weights with the neighbours, and set the parameters ``x`` to
-    their ratio. ``state["mass"]`` holds the numerators, with the weights as its last column.
+    """Run one push-sum round: mix each worker's unnormalized parameters (numerators) and its scalar
+    normalizer with the neighbours', and set the parameters ``x`` to their ratio. ``state["mass"]`` holds the
+    numerators, with the normalizer as its last column.
     """
     mass: Tensor = state["mass"]
     numerator, weight = mass[:, :-1], mass[:, -1:]

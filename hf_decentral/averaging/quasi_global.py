@@ -30,9 +30,8 @@ def qg_dsgdm(beta: float) -> Averaging:
     ``x+ = M (x - lr (beta m + g));  m <- beta m + (1 - beta) (x - x+) / lr``
 
     On the complete graph it is SGD with a momentum of the mean gradient; elsewhere each worker's momentum
-    follows its neighbourhood's updates. It steps like SGD with heavy-ball momentum ``beta``, ``1 / (1 -
-    beta)`` times the rate, and sends no more than a plain average. Where the rate is 0, a step adds nothing
-    to ``m``.
+    follows its neighbourhood's updates. As with heavy-ball momentum, the effective learning rate is
+    ``lr / (1 - beta)``. It sends no more than a plain average. A step with ``lr = 0`` adds nothing to ``m``.
 
     Args:
         beta: momentum, in [0, 1).
@@ -69,9 +68,8 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
 
     ``d = (x - x+) / |x - x+|;  m <- b1 m + (1 - b1) d;  v <- b2 v + (1 - b2) d d``
 
-    A step has the direction ``(b1 m + g) / (sqrt(b2 v + (1 - b2) g g) + eps)``, with Adam's bias
-    correction. The gradient has weight 1: with Adam's ``1 - b1`` the normalized moments would outweigh it,
-    and the workers would overshoot every optimum.
+    A step has the direction ``(b1 m + g) / (sqrt(b2 v + (1 - b2) g g) + eps)``, with Adam's bias correction.
+    Adam's factor ``1 - b1`` on ``g`` is left out, or the normalized ``m`` would dominate and overshoot.
 
     The norm is that of all of a worker's parameters. ``x - x+`` is first divided by the rate, which matters
     if parameter groups have different rates; where the rate is 0, ``d`` is 0.

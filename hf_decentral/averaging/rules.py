@@ -37,8 +37,8 @@ class AveragingRule(NamedTuple):
 
     @property
     def tag(self) -> tuple[str, bool]:
-        """The rule's glob pattern and whether matching parameters are averaged at all; that is what
-        parameters record of their rule.
+        """A summary of the rule: its glob pattern, and whether the matching parameters are averaged (True) or
+        stay local (False).
         """
         return self.names, self.steps > 0
 
@@ -85,9 +85,9 @@ def apply_rules(
     name.
 
     Args:
-        model: provides their names.
+        model: the model whose tensor names are matched.
         trained: the parameters of an optimizer.
-        rules: in written order; they replace any earlier rules.
+        rules: the per-parameter averaging rules, in written order; they replace those of earlier calls.
         others: the ``id`` of each parameter of other active optimizers; those keep their rules.
     """
     if model is not None:

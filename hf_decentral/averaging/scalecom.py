@@ -40,11 +40,12 @@ def scalecom(fraction: float, beta: float) -> Averaging:
 
         p_i = lost_i + u_i;  x = anchor + mean_j [p_j]_S;  lost_i <- lost_i + beta (u_i - [p_i]_S)
 
-    All workers have the same ``x`` after each round. With ``beta = 1``, ``x + mean(lost)`` moves by the mean
-    update, whatever is left out.
+    All workers have the same ``x`` after each round. ``anchor`` is the previous round's ``x``, and ``lost``
+    is the error-feedback residual. With ``beta = 1`` no update is dropped: ``x + mean(lost)`` moves by
+    exactly the mean update.
 
     Args:
-        fraction: of the elements that are sent, in (0, 1]; at least one is.
+        fraction: the share of the elements to send, in (0, 1]; at least one element is sent.
         beta: how fast the residual absorbs what was not sent, in (0, 1].
     """
     check_fraction(fraction=fraction, beta=beta)

@@ -34,8 +34,8 @@ def _save_parameters_before_step(g: Tensor, x: Tensor, state: State) -> None:
 
 
 def _compute_optimizer_update(x: Tensor, state: State) -> Tensor:
-    """Return how much the last optimizer step changed the parameters ``x``. It is zero if no step was taken,
-    and for elements that are not finite, such as those of a mask.
+    """Return how much the last optimizer step changed the parameters ``x``. The result is zero if no step was
+    taken. It is also zero where ``x`` is not finite, such as ``-inf`` in an attention mask.
     """
     return zero_non_finite_(torch.sub(x, state.scratch.get("start", x), out=get_scratch(state, "update", x)))
 
@@ -58,7 +58,7 @@ def anytime(power: float) -> Averaging:
     ``w += a_t u;  x += (w - x) a_t / (a_1 + ... + a_t)``, then both are averaged. The state is ``w - x``.
 
     Args:
-        power: of the weights ``a_t = t^power``.
+        power: the exponent in ``a_t = t^power``, the weight of step ``t`` in the running mean.
     """
     if not 0 <= power <= 2:
         raise out_of_range("power", power, "from 0 to 2", "0 weighs all steps equally, 1 linearly")

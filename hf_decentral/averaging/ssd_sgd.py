@@ -18,8 +18,8 @@ def ssd_sgd(b: float) -> Averaging:
     gradients between rounds by extrapolating the parameters ``x`` away from the last mean ``p``:
     ``x += lr b (x - p)`` before each step.
 
-    The extrapolation is subtracted from what is sent, so the average moves by true gradients only, as the
-    paper's server does.
+    The extrapolation is subtracted from what is sent, so only true gradients move the average, like the model
+    on the paper's parameter server.
 
     Args:
         b: weight of the extrapolation.

@@ -24,9 +24,9 @@ class Codec(ABC):
     needs a codec whose error is smaller than its input; see :meth:`contraction`.
 
     Attributes:
-        spreads: how elements that are not finite are sent. False: as zero, so that they do not spoil their
-            neighbours, which suits differences. True: as NaN (maybe with some elements around them), as in a
-            plain average, which suits parameters, since those must not be mistaken for zero.
+        spreads: whether NaN and infinity reach the receiver. If True they arrive as NaN, and nearby elements
+            may too; use that for parameters, where a zero would hide the fault. If False they are sent as
+            zero and nearby elements stay intact; use that for parameter differences.
     """
 
     spreads = False
@@ -49,7 +49,7 @@ class Codec(ABC):
         """Return the share ``delta`` of a vector's squared norm that the compression ``C`` is sure to
         preserve: ``||x - C(x)||^2 <= (1 - delta) ||x||^2`` for any ``x`` of ``numel`` elements.
 
-        For a random codec this holds in expectation over ``tick`` (Karimireddy et al. 2019, arXiv
+        For a random codec this holds in expectation over the random seed (Karimireddy et al. 2019, arXiv
         1901.09847).
         """
 
@@ -70,7 +70,7 @@ class Codec(ABC):
         Args:
             out: ``[P]``, float32 or float64.
             code: ``[size(P)]`` bytes, as :meth:`encode` wrote them.
-            weight: a factor.
+            weight: the factor by which the decoded values are multiplied.
         """
 
     def encode_and_keep_error_(self, x: Tensor, message: Tensor, seed: int) -> None:

@@ -20,7 +20,7 @@ _VALUE_BITS = 2  # the sign, and which of the block's two magnitudes
 _SCALE_BYTES = 4  # those magnitudes, in bfloat16
 
 
-class _BlockRegion(NamedTuple):
+class _BlockGridRegion(NamedTuple):
     """A rectangular area of a weight matrix that is covered by a grid of equally shaped top-k blocks."""
 
     offset: int  # in the bucket
@@ -31,11 +31,11 @@ class _BlockRegion(NamedTuple):
 
 class BlockTopK(Codec):
     """A codec that sends the largest elements of each 64 x 64 block in 2 bits each, as in SparseLoCo. No
-    block spans two parameters, so buckets do not change the result.
+    block spans two parameters, so the result does not depend on how parameters are grouped into buckets.
 
     Args:
         density: fraction of each block that is sent, rounded up to a whole count.
-        layout: the parameters of the bucket.
+        layout: the offset and shape of each parameter in the flat bucket.
     """
 
     spreads = True
@@ -43,11 +43,11 @@ class BlockTopK(Codec):
     def __init__(self, density: float, layout: Sequence[Span] = ()) -> None:
         super().__init__()
         self._density = density
-        regions: dict[tuple[int, int], list[_BlockRegion]] = {}
+        regions: dict[tuple[int, int], list[_BlockGridRegion]] = {}
         for span in layout:
-            for shape, region in _cover_with_blocks(*span):
+            for shape, region in _tile_parameter_with_blocks(*span):
                 regions.setdefault(shape, []).append(region)
-        self._batches = [_BlockBatch(shape, alike, density) for shape, alike in regions.items()]
+        self._batches = [_SameShapeBlockEncoder(shape, alike, density) for shape, alike in regions.items()]
 
     def fit(self, layout: Sequence[Span]) -> Codec:
         """Return a new codec whose blocks tile the parameters at the offsets and shapes in ``layout``."""
@@ -58,8 +58,8 @@ class BlockTopK(Codec):
         return align_bytes(sum(batch.nbytes for batch in self._batches))
 
     def contraction(self, numel: int) -> float:
-        """Return the worst-case share of the squared norm that is preserved, which is reached when one
-        element holds nearly all of a block's norm.
+        """Return the worst-case share of the input's squared norm that survives compression. It is reached
+        when one element holds nearly all of a block's norm.
         """
         return 1 / BLOCK
 
@@ -77,20 +77,21 @@ class BlockTopK(Codec):
             out.index_add_(0, indices, values.to(out.dtype).mul_(weight))
         return out
 
-    def _split_message(self, message: Tensor) -> Iterator[tuple[_BlockBatch, Tensor]]:
+    def _split_message(self, message: Tensor) -> Iterator[tuple[_SameShapeBlockEncoder, Tensor]]:
         sizes = [batch.nbytes for batch in self._batches]
         return zip(self._batches, message[: sum(sizes)].split_with_sizes(sizes), strict=True)
 
 
-class _BlockBatch:
+class _SameShapeBlockEncoder:
     """The top-k encoder and decoder for all blocks of one shape in a bucket, which it processes as
     one batch.
 
-    A block's indices are sorted. Their low bits are sent directly; the high part ``h`` of the ``i``-th sets
-    bit ``h + i`` of a bitmap. For 128 of 4,096 that takes 7 bits an index instead of 12, at a fixed size.
+    The selected indices of a block are sorted and compressed to a fixed size (Elias-Fano coding). Their low
+    bits are sent directly. If the high bits of the ``i``-th index have the value ``h``, bit ``h + i`` of a
+    bitmap is set. Selecting 128 of 4,096 elements then takes 7 bits per index instead of 12.
     """
 
-    def __init__(self, shape: tuple[int, int], regions: Sequence[_BlockRegion], density: float) -> None:
+    def __init__(self, shape: tuple[int, int], regions: Sequence[_BlockGridRegion], density: float) -> None:
         self._height, self._width = shape
         self._regions = regions
         self._count = count_selected_elements(density, prod(shape))
@@ -137,26 +138,28 @@ class _BlockBatch:
         scales = scales.view(torch.bfloat16).view(-1, 2)
         return indices.flatten(), torch.cat([scales, -scales], 1).gather(1, fields & 3).flatten()
 
-    def _extract_blocks(self, x: Tensor, region: _BlockRegion) -> Tensor:
+    def _extract_blocks(self, x: Tensor, region: _BlockGridRegion) -> Tensor:
         shape = region.down, region.across, self._height, self._width
         strides = self._height * region.stride, self._width, region.stride, 1
         return x[region.offset :].as_strided(shape, strides).reshape(-1, self._height * self._width)
 
 
-def _cover_with_blocks(offset: int, shape: tuple[int, ...]) -> Iterator[tuple[tuple[int, int], _BlockRegion]]:
+def _tile_parameter_with_blocks(
+    offset: int, shape: tuple[int, ...]
+) -> Iterator[tuple[tuple[int, int], _BlockGridRegion]]:
     """Tile a parameter with 64 x 64 blocks, and yield each block shape with the region that it covers.
     Vectors and thin matrices get longer blocks, and edges smaller ones.
     """
     rows, columns = prod(shape[:1]), prod(shape[1:])
     if not rows * columns:
         return
-    vertical = _split_into_block_runs(rows, BLOCK // min(columns, SIDE))
-    horizontal = _split_into_block_runs(columns, BLOCK // min(rows, SIDE))
+    vertical = _split_axis_into_blocks(rows, BLOCK // min(columns, SIDE))
+    horizontal = _split_axis_into_blocks(columns, BLOCK // min(rows, SIDE))
     for (top, height, down), (left, width, across) in product(vertical, horizontal):
-        yield (height, width), _BlockRegion(offset + top * columns + left, columns, down, across)
+        yield (height, width), _BlockGridRegion(offset + top * columns + left, columns, down, across)
 
 
-def _split_into_block_runs(length: int, step: int) -> Iterator[tuple[int, int, int]]:
+def _split_axis_into_blocks(length: int, step: int) -> Iterator[tuple[int, int, int]]:
     """Split ``length`` into pieces of ``step``, and yield ``(start, size, count)`` for the full pieces and
     then for the remainder.
     """

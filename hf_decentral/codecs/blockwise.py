@@ -33,8 +33,8 @@ class Blockwise(Codec):
         return align_bytes(blocks * (4 + BLOCK * self._bits // 8))
 
     def contraction(self, numel: int) -> float:
-        """Return the worst-case share of the squared norm that is preserved, when every element of a block
-        but the largest is off by half a quantization step.
+        """Return the worst-case share of the input's squared norm that survives quantization. It is reached
+        when every element of a block but the largest is off by half a quantization step.
         """
         return 1.0 - max(0, min(numel, BLOCK) - 1) / (4.0 * self._top**2)
 

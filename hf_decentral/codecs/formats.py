@@ -17,9 +17,9 @@ class StepRatio(NamedTuple):
     the steps that All-Reduce needs.
 
     Attributes:
-        steps: the ratio.
-        spread: its range, as far as it is known.
-        source: what was measured.
+        steps: the method's steps divided by All-Reduce's steps.
+        spread: the known range of that ratio, as text such as ``"1 to 1.03"``.
+        source: the measurement or assumption that the ratio comes from.
     """
 
     steps: float
@@ -31,11 +31,13 @@ class GradientFormat(NamedTuple):
     """The properties of one format in which All-Reduce can send gradients, such as ``bf16`` or ``int4``.
 
     Attributes:
-        step_ratio: for the planner.
-        bits: per quantized element; None if torch's own communication hook sends it.
-        gossip_fallback: what gossip sends before a switch to All-Reduce; None if it has this format too.
-        passes: reads and writes of all gradients to encode, and to decode; the planner's estimate of time.
-        tolerance: the largest relative error that ``doctor`` accepts.
+        step_ratio: the steps needed to reach a loss, relative to uncompressed All-Reduce.
+        bits: the bits per quantized element; None for formats that torch's own DDP hooks send.
+        gossip_fallback: the format to use instead while a run still gossips, before it switches to
+            All-Reduce; None if gossip supports this format.
+        passes: the number of memory passes over the gradients for encoding and for decoding, from which the
+            planner estimates their time.
+        tolerance: the largest relative error that the ``doctor`` command accepts.
     """
 
     step_ratio: StepRatio

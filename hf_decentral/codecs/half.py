@@ -27,8 +27,8 @@ class Half(Codec):
         return align_bytes(2 * numel)
 
     def contraction(self, numel: int) -> float:
-        """Return the worst-case share of the squared norm that the cast preserves, for values within the
-        dtype's range.
+        """Return the worst-case share of the input's squared norm that survives the cast to 16 bits, for
+        values within the dtype's range.
         """
         return 1.0 - (torch.finfo(self._dtype).eps / 2) ** 2
 

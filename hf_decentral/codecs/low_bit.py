@@ -29,7 +29,7 @@ class LowBitQuantizer:
     remainder in 1 or 2 bits per element. Each tile becomes one row of bytes.
 
     A message holds, for each row and column, a bf16 scale, an exponent and ``rank`` integers; then the packed
-    levels. An element that is not finite makes its tile's scales so, and reaches every worker.
+    levels. A NaN or infinite element makes its tile's scales non-finite, so every worker sees the overflow.
     """
 
     def __init__(self, bits: int, rank: int, height: int, width: int, device: torch.device) -> None:
@@ -47,14 +47,14 @@ class LowBitQuantizer:
 
         Args:
             tiles: ``[N, height, width]``; overwritten.
-            residual: of the same shape.
-            norms: ``[N, 1, 1]``, of each tile's last gradient that was not zero; updated.
+            residual: the quantization error of earlier steps, in the shape of ``tiles``.
+            norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place.
         """
         with _without_autocast(tiles):
             used = _apply_error_feedback(tiles, residual, norms)
             exponents, factors = self._compute_low_rank_factors(residual, used, scratch=tiles)
             residual.baddbmm_(*self._dequantize_factors(exponents, factors), alpha=-1)
-            scales, words = self._quantize_remainder(residual, used, scratch=tiles)
+            scales, words = self._quantize_low_rank_remainder(residual, used, scratch=tiles)
         parts = scales, exponents, factors, words
         return torch.cat([part.view(torch.uint8).view(len(tiles), -1) for part in parts], 1)
 
@@ -96,7 +96,7 @@ class LowBitQuantizer:
         exponents = torch.cat([rows.mT * unit, columns], 2).view(torch.int32) >> _MANTISSA
         return exponents.to(torch.uint8), torch.cat([left.div_(unit).round_(), right], 2).to(torch.int8)
 
-    def _quantize_remainder(
+    def _quantize_low_rank_remainder(
         self, tiles: Tensor, nonzero_mask: Tensor, scratch: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Quantize ``tiles`` to 1 or 2 bits per element, and overwrite them with the rounding error. Return
@@ -133,8 +133,9 @@ def _apply_error_feedback(tiles: Tensor, residual: Tensor, norms: Tensor) -> Ten
     """Add the gradient tiles to their error-feedback ``residual`` in place, and return a mask of the tiles
     whose gradient is not zero.
 
-    A spike's residual is dropped, since it would undo the clipping. Its size alone does not show that: in
-    so few bits, the residual of a sparse gradient grows to several gradients before it is sent.
+    After a gradient spike, feeding its large residual back would undo gradient clipping. So a tile's residual
+    is dropped if both it and the previous gradient are far larger than the new gradient. A large residual
+    alone is normal: with 1 or 2 bits, sparse gradients accumulate for several steps before being sent.
     """
     norm, left_over = (torch.linalg.vector_norm(x, dim=(1, 2), keepdim=True) for x in (tiles, residual))
     # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
@@ -160,7 +161,8 @@ def _orthonormalize(rows: Tensor) -> Tensor:
     """Orthonormalize the rows of each matrix in a batch; linearly dependent rows come out with a norm below
     one.
 
-    Shifted Cholesky QR, since GPUs run it for a whole batch at once, and Householder QR matrix by matrix.
+    It uses shifted Cholesky QR, which GPUs run on a whole batch at once; they run the usual Householder QR
+    one matrix at a time.
     """
     rows = rows.double()
     gram = rows @ rows.mT

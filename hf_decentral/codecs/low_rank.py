@@ -15,8 +15,8 @@ from hf_decentral.errors import out_of_range
 class LowRank(Codec):
     """A codec that sends each weight matrix as two low-rank factors.
 
-    One power step from a random start, as in PowerSGD and PowerGossip (Vogels et al. 2019, arXiv 1905.13727;
-    2020, arXiv 2008.01425, where both ends of an edge take the step together; here the sender takes it).
+    The sender computes them by one power iteration from a random start, as in PowerSGD (Vogels et al. 2019,
+    arXiv 1905.13727). PowerGossip (2020, arXiv 2008.01425) differs in that both neighbours iterate together.
     Vectors, and matrices whose factors would be no smaller, are sent uncompressed.
     """
 
@@ -39,7 +39,7 @@ class LowRank(Codec):
         )
 
     def contraction(self, numel: int) -> float:
-        """Return the expected share of the squared norm that is preserved: the smallest
+        """Return the expected share of the input's squared norm that survives compression: the smallest
         ``rank / min(rows, columns)`` among the factorized matrices.
         """
         shares = [

@@ -16,13 +16,15 @@ BLOCK = 128  # elements whose digits are packed together
 class Modulo(Codec):
     """Sends each element's quantization index modulo ``2^bits - 1`` (Moniqua, arXiv 2002.11787).
 
-    A receiver decodes the difference from its own vector: see :meth:`against`. There is no scale, and the
-    error is less than one step of ``bound / (2^bits - 1)``. The highest digit marks an element that is not
-    finite, which arrives as NaN. The grid's offset is drawn from ``tick``, the same for all workers: equal
-    vectors give equal messages, and the error is zero in expectation (Lu and De Sa 2020).
+    A receiver can decode only the difference from its own vector: see :meth:`against`. No scale is sent, and
+    the error is less than one quantization step, ``bound / (2^bits - 1)``. The highest bit pattern is
+    reserved for elements that are not finite, which arrive as NaN.
+
+    The quantization grid is shifted by a random offset that all workers share. So equal vectors give equal
+    messages, and the error is zero in expectation (Lu and De Sa 2020).
 
     Args:
-        bound: differences below half of it are decoded correctly.
+        bound: the modulus, in parameter units; differences below half of it are decoded correctly.
         workers: number of workers that decode in this process.
 
     Attributes:
@@ -53,8 +55,8 @@ class Modulo(Codec):
         return align_bytes(-(-numel // BLOCK) * BLOCK * self._bits // 8)
 
     def contraction(self, numel: int) -> float:
-        """Return 0 as the guaranteed share of the squared norm that is preserved, since the rounding error
-        does not shrink with the input.
+        """Return 0 as the guaranteed share of the input's squared norm that survives compression, since the
+        rounding error does not shrink with the input.
         """
         return 0.0
 
@@ -90,7 +92,8 @@ class Modulo(Codec):
         """Add ``weight`` times the decoded difference between the message ``code`` and this worker's own
         message to ``out``, and record the largest difference in :attr:`widest`.
 
-        It adds nothing for the own message, or before :meth:`against`, since only differences can be decoded.
+        Only a codec returned by :meth:`against` knows the worker's own message; any other adds nothing. The
+        own message itself decodes to zero.
         """
         own = self._own
         if own is None or code.data_ptr() == own.data_ptr():

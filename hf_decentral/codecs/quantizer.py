@@ -74,7 +74,8 @@ class Quantizer:
     """Quantizes a batch of equally shaped gradient sub-matrices (tiles) to 8 or 4 bits, with row and column
     scales and error feedback. Each tile becomes one row of bytes.
 
-    An element that is not finite makes its row's scale so, and reaches every worker as in a plain mean.
+    A NaN or infinite element makes its row's scale non-finite, so every worker sees the overflow, as with
+    uncompressed All-Reduce.
     """
 
     def __init__(self, bits: int, height: int, width: int) -> None:
@@ -117,7 +118,8 @@ class Quantizer:
         """Compile the quantization kernels with ``torch.compile`` for batches of each size in ``counts``.
         Return False, and stay eager, if compiling fails or the results differ from eager torch.
 
-        Later calls never compile, since they may run beside backward: what does not fit runs eagerly.
+        Encoding and decoding never trigger a recompilation, since they may run concurrently with the backward
+        pass. Inputs that no compiled kernel matches run eagerly.
         """
         if device in _without_compiler:
             return False
@@ -164,8 +166,8 @@ class TileQuantizer(Protocol):
         """Dequantize a message into float32 gradient tiles, multiplied by ``weight``."""
 
     def scales(self, message: Tensor) -> Tensor:
-        """Return the quantization scales in a message. A scale that is not finite reveals a gradient that was
-        not.
+        """Return the quantization scales in a message. A NaN or infinite scale shows that the gradient held
+        such a value.
         """
 
 

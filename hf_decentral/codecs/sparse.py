@@ -23,8 +23,8 @@ class _Sparsifier(Codec):
         self._fraction = fraction
 
     def contraction(self, numel: int) -> float:
-        """Return the share of the squared norm that is preserved, which is the fraction of elements sent: a
-        lower bound for top-k, and the expectation for random-k.
+        """Return the share of the input's squared norm that survives compression, which is the fraction of
+        elements sent: a lower bound for top-k, and the expectation for random-k.
         """
         return count_selected_elements(self._fraction, numel) / max(1, numel)
 

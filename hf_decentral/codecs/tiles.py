@@ -36,7 +36,7 @@ _OVERHEAD = 0.55  # bits per element for factors, scales and padding, which set 
 _WORTHWHILE = 0.8  # of the bytes in 4 bits; matrices that would need more are sent in 4 bits
 
 
-class RowRange(NamedTuple):
+class GradientRowRange(NamedTuple):
     """A range of consecutive rows of one parameter's gradient, which is viewed as a matrix."""
 
     name: str
@@ -53,11 +53,12 @@ class Chunk:
     Attributes:
         parts: the row ranges of gradients that it holds.
         shape: ``(tiles, height, width)``, padded with zeros; the tiles divide evenly among the workers.
-        bits: per quantized element; None for vectors and small tensors, whose tiles are single elements.
-        rank: of the factors that go with a tile in one or two bits.
+        bits: the bits per quantized element; None for a chunk of vectors and small tensors, which is sent
+            unquantized in tiles of one element.
+        rank: the rank of the low-rank factors that are sent with each tile when ``bits`` is 1 or 2.
     """
 
-    parts: tuple[RowRange, ...]
+    parts: tuple[GradientRowRange, ...]
     shape: tuple[int, int, int]
     bits: int | None
     rank: int = 0
@@ -71,7 +72,7 @@ class Chunk:
         factors = _FACTOR_BITS * (self.rank + 1) if self.rank else 0  # with their exponents
         return count * (self.bits * height * width + (SCALE_BITS + factors) * (height + width))
 
-    def iter_tile_ranges(self) -> Iterator[tuple[RowRange, slice]]:
+    def iter_tile_ranges(self) -> Iterator[tuple[GradientRowRange, slice]]:
         """Yield each gradient row range in this chunk, with the slice of the chunk's tiles that holds it."""
         _, height, width = self.shape
         end = 0
@@ -117,7 +118,7 @@ class Chunk:
                 yield tiled, matrix[rows.source, columns.source].view_as(tiled)
 
 
-class _TileRun(NamedTuple):
+class _AxisTileRange(NamedTuple):
     """A run of tiles along one axis of a matrix that all hold the same number of rows or columns: the tiles'
     slice, that number, and the slice of the matrix that they cover.
     """
@@ -127,15 +128,15 @@ class _TileRun(NamedTuple):
     source: slice
 
 
-def _split_axis_into_tiles(length: int, tile_length: int) -> Iterator[_TileRun]:
+def _split_axis_into_tiles(length: int, tile_length: int) -> Iterator[_AxisTileRange]:
     """Split a matrix axis of ``length`` into tiles of ``tile_length``; yield the run of full tiles, then the
     partly filled last tile.
     """
     full, rest = divmod(length, tile_length)
     if full:
-        yield _TileRun(slice(full), tile_length, slice(full * tile_length))
+        yield _AxisTileRange(slice(full), tile_length, slice(full * tile_length))
     if rest:
-        yield _TileRun(slice(full, None), rest, slice(full * tile_length, None))
+        yield _AxisTileRange(slice(full, None), rest, slice(full * tile_length, None))
 
 
 def choose_chunk_size(numel: int, on_cpu: bool = False) -> int:
@@ -152,27 +153,30 @@ def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None)
     into sub-matrices (tiles) of the shape that sends the fewest bytes.
 
     Args:
-        shapes: the gradients. A tensor with more than two axes is a matrix with its last axis as columns,
-            or, where that is short as in a convolution, with its first axis as rows.
-        size: see :func:`choose_chunk_size`.
+        shapes: the gradients' shapes. A tensor with more than two axes is viewed as a matrix whose columns
+            are its last axis. If that axis is short, as in a convolution, the rows are its first axis
+            instead.
+        size: the target number of elements per chunk; see :func:`choose_chunk_size`.
         workers: the number of workers among which a chunk's tiles are divided.
-        bits: per quantized element; None quantizes nothing. Thin matrices take at least 4.
+        bits: the bits per quantized element, or None for no quantization. Thin matrices get at least 4.
     """
     if bits and bits < 4:  # a chunk takes twice the operations there, and a third of the bytes
         size = max(size * 4 // 3, 2 * min(size, _SMALLEST_CHUNK))
-    kinds: dict[tuple[int, ...], list[RowRange]] = defaultdict(list)
+    kinds: dict[tuple[int, ...], list[GradientRowRange]] = defaultdict(list)
     for name, shape in shapes.items():
         sides, numel = [side for side in shape if side != 1], math.prod(shape)
         if bits and len(sides) > 1 and numel >= SMALLEST_MATRIX:
             width = sides[-1] if sides[-1] >= _WIDE else numel // sides[0]
             matrix = numel // width, width
-            kinds[tuple(min(side, _WIDE).bit_length() for side in matrix)].append(RowRange(name, 0, *matrix))
+            kinds[tuple(min(side, _WIDE).bit_length() for side in matrix)].append(
+                GradientRowRange(name, 0, *matrix)
+            )
         elif numel:
-            kinds[()].append(RowRange(name, 0, numel, 1))
+            kinds[()].append(GradientRowRange(name, 0, numel, 1))
     return [
         _build_chunk(parts, workers, bits if kind else None)
         for kind, matrices in kinds.items()
-        for parts in _group_matrices(matrices, size)
+        for parts in _group_row_ranges_by_size(matrices, size)
     ]
 
 
@@ -185,17 +189,19 @@ def compute_bits_per_element(shapes: Shapes, workers: int, bits: int, on_cpu: bo
     return sum(chunk.message_bits for chunk in chunks) / numel
 
 
-def _group_matrices(matrices: Sequence[RowRange], size: int) -> Iterator[tuple[RowRange, ...]]:
+def _group_row_ranges_by_size(
+    matrices: Sequence[GradientRowRange], size: int
+) -> Iterator[tuple[GradientRowRange, ...]]:
     """Yield groups of gradient row ranges with about ``size`` elements each, by splitting large matrices and
     joining small ones.
     """
-    group: list[RowRange] = []
+    group: list[GradientRowRange] = []
     filled = 0
     for name, _, height, width in matrices:
         splits = max(1, round(height * width / size))
         step = _ceil_div(height, splits * _WIDE) * _WIDE
         for first in range(0, height, step):
-            part = RowRange(name, first, min(step, height - first), width)
+            part = GradientRowRange(name, first, min(step, height - first), width)
             if group and filled + part.height * width / 2 > size:
                 yield tuple(group)
                 group, filled = [], 0
@@ -205,9 +211,9 @@ def _group_matrices(matrices: Sequence[RowRange], size: int) -> Iterator[tuple[R
 
 
 @lru_cache(maxsize=1024)
-def _build_chunk(row_ranges: tuple[RowRange, ...], workers: int, bits: int | None) -> Chunk:
-    """Return the :class:`Chunk` that sends these gradient row ranges, choosing its tile shape and rank. It
-    uses 4 bits where fewer would save too little.
+def _build_chunk(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int | None) -> Chunk:
+    """Return the :class:`Chunk` that sends these gradient row ranges, choosing its tile shape and rank. If 1
+    or 2 bits were asked for but would save few bytes over 4 bits, it uses 4.
     """
     numel = sum(part.height * part.width for part in row_ranges)
     if bits is None:
@@ -222,7 +228,7 @@ def _build_chunk(row_ranges: tuple[RowRange, ...], workers: int, bits: int | Non
     return next((higher for higher in ranked if higher.message_bits <= (bits + _OVERHEAD) * numel), chunk)
 
 
-def _choose_tile_shape(row_ranges: tuple[RowRange, ...], workers: int, bits: int, rank: int) -> Chunk:
+def _choose_tile_shape(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int, rank: int) -> Chunk:
     """Return a :class:`Chunk` of these gradient row ranges, cut into sub-matrices (tiles) of the shape that
     sends the fewest bytes.
     """

@@ -40,9 +40,9 @@ class AccumAdam(Optimizer):
         eps: added to the root of the second moment.
         weight_decay: L2 penalty, added to the gradient.
         accum: steps in a window, at least 1. With 1 this is ``torch.optim.Adam``.
-        horizon: what the betas count. ``"windows"``, as published: a moment spans ``accum`` times as many
-            steps as in Adam, for long runs. ``"steps"`` raises the betas to the power ``accum``, so that it
-            spans as many steps as in Adam, for short ones.
+        horizon: the unit in which the moments decay. With ``"windows"``, as published, they decay once per
+            window and so average over ``accum`` times as many steps as in Adam; that suits long runs.
+            ``"steps"`` raises the betas to the power ``accum`` to match Adam; that suits short runs.
         foreach: update all tensors with few kernels; None leaves the choice to torch (yes on GPUs).
 
     State of each parameter: ``step``, ``exp_avg``, ``exp_avg_sq`` and ``accum_grad`` (the window's mean so
@@ -89,7 +89,7 @@ class AccumAdam(Optimizer):
                 loss = closure()
         for group in self.param_groups:
             tensors = [
-                self._collect_tensors(parameter)
+                self._get_parameter_state(parameter)
                 for parameter in group["params"]
                 if parameter.grad is not None
             ]
@@ -97,7 +97,7 @@ class AccumAdam(Optimizer):
             if foreach is None:
                 parameters = [tensor.parameter for tensor in tensors]
                 foreach = _default_to_fused_or_foreach(parameters, differentiable=False, use_fused=False)[1]
-            for step, together in _group_for_update(tensors, foreach):
+            for step, together in _advance_steps_and_batch_parameters(tensors, foreach):
                 rule = _StepCoefficients.for_step(step, group, self._decoupled)
                 if foreach:
                     _multi_tensor_step(rule, *map(list, zip(*together, strict=True)))
@@ -105,7 +105,7 @@ class AccumAdam(Optimizer):
                     _single_tensor_step(rule, *together[0])
         return loss
 
-    def _collect_tensors(self, parameter: Tensor) -> _ParameterState:
+    def _get_parameter_state(self, parameter: Tensor) -> _ParameterState:
         """Return a parameter with its gradient and its state, which is created as zeros on first use."""
         gradient = parameter.grad
         if gradient is None or gradient.is_sparse:
@@ -201,7 +201,7 @@ class _StepCoefficients(NamedTuple):
         )
 
 
-def _group_for_update(
+def _advance_steps_and_batch_parameters(
     tensors: list[_ParameterState], foreach: bool
 ) -> Iterator[tuple[int, list[_ParameterState]]]:
     """Increment each parameter's step counter, and yield ``(step, parameters)`` batches for one update call
@@ -219,7 +219,9 @@ def _group_for_update(
 def _single_tensor_step(
     coeffs: _StepCoefficients, x: Tensor, g: Tensor, m: Tensor, v: Tensor, a: Tensor, _: Tensor
 ) -> None:
-    """Update one parameter, with the same operations in the same order as ``_multi_tensor_step``."""
+    """Apply one AccumAdam step to one parameter, with the same operations in the same order as
+    ``_multi_tensor_step``.
+    """
     if coeffs.l2:
         g = g.add(x, alpha=coeffs.l2)
     if coeffs.shrink != 1:
@@ -243,7 +245,9 @@ def _multi_tensor_step(
     a: list[Tensor],
     _: list[Tensor],
 ) -> None:
-    """Update parameters of one device, dtype and step number, with one kernel per operation."""
+    """Apply one AccumAdam step to parameters of one device, dtype and step number, with one kernel per
+    operation.
+    """
     if coeffs.l2:
         g = list(torch._foreach_add(g, x, alpha=coeffs.l2))
     if coeffs.shrink != 1:

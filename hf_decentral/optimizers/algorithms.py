@@ -52,7 +52,7 @@ class Algorithm:
         if period < 1:
             raise out_of_range("period", period, "1 or more", "1 is a round in every step")
         if self.alone and period != self.period and "{period}" not in self.topology:
-            raise _fixed_setting_error(str(self), "period", self.period, period)
+            raise _unchangeable_setting_error(str(self), "period", self.period, period)
         if "{period}" not in self.topology:
             if _strip_arguments(self.averaging) == "blend":
                 expected = f"none: {self} averages one fragment in every step"
@@ -65,8 +65,8 @@ class Algorithm:
         """Return a copy of the algorithm with another ``order`` (of averaging and optimizer step) or
         ``averaging`` method; None keeps the current one.
 
-        If the method defines the algorithm, only its arguments can change: ``choco(int8)``. For
-        DiLoCo a codec alone is short for that: ``int4`` means ``diloco(int4)``.
+        An algorithm that is defined by its averaging method, such as CHOCO-SGD, accepts only that method with
+        other arguments: ``choco(int8)``. DiLoCo also accepts a bare codec: ``int4`` means ``diloco(int4)``.
         """
         order = self.order if order is None else order
         averaging = (
@@ -74,7 +74,7 @@ class Algorithm:
         )
         for part, own, given in (("order", self.order, order), ("averaging", self.averaging, averaging)):
             if self.alone and given != own and (part == "order" or own == "plain"):
-                raise _fixed_setting_error(str(self), part, own, given)
+                raise _unchangeable_setting_error(str(self), part, own, given)
         if self.averaging != "plain" and _strip_arguments(averaging) != _strip_arguments(self.averaging):
             codecs = OPTIONAL_CODECS.get(_strip_arguments(self.averaging))
             other = "an algorithm that sends plain parameters, such as 'dpsgd'"
@@ -87,7 +87,9 @@ class Algorithm:
         return replace(self, order=order, averaging=_fill_default_arguments(self.averaging, averaging))
 
     def format_topology(self, topology: str) -> str:
-        """Return the topology expression to pass to ``decentralize``, given the user's topology."""
+        """Insert the user's topology into the algorithm's template, and return the expression to pass to
+        ``decentralize``, such as ``"every(8, ring)"`` for ``"ring"``.
+        """
         return self.topology.format(topology=topology, period=self.period)
 
     def to_arguments(self, topology: str) -> dict[str, Any]:
@@ -101,46 +103,50 @@ class Algorithm:
 
 
 def _strip_arguments(method: str) -> str:
-    """Return the bare name of an averaging method, without its arguments and rules."""
+    """Return the bare name of an averaging method, without its arguments and per-parameter overrides."""
     return method.partition(";")[0].partition("(")[0].strip()
 
 
-def _expand_codec_shorthand(default: str, given: str) -> str:
-    """Expand a bare codec name into the algorithm's averaging method: ``given="int4"`` with
-    ``default="diloco"`` gives ``"diloco(int4)"``. Return ``given`` unchanged if it is not a codec of that
-    method.
+def _expand_codec_shorthand(default_method: str, requested_method: str) -> str:
+    """Expand a bare codec name into the algorithm's averaging method: ``requested_method="int4"`` with
+    ``default_method="diloco"`` gives ``"diloco(int4)"``. Return ``requested_method`` unchanged if it is not a
+    codec of that method.
     """
-    codecs = OPTIONAL_CODECS.get(_strip_arguments(default), ())
-    codec, semicolon, rules = given.partition(";")
+    codecs = OPTIONAL_CODECS.get(_strip_arguments(default_method), ())
+    codec, semicolon, rules = requested_method.partition(";")
     if codec.strip() not in codecs:
-        return given
+        return requested_method
     numbers = [
         part
-        for part in split_outside_parentheses(default.partition("(")[2].partition(")")[0])
+        for part in split_outside_parentheses(default_method.partition("(")[2].partition(")")[0])
         if part not in codecs
     ]
-    return f"{_strip_arguments(default)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
+    return f"{_strip_arguments(default_method)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
 
 
-def _fill_default_arguments(default: str, given: str) -> str:
-    """Complete the averaging expression ``given`` with the trailing arguments that it omits, taken from the
-    algorithm's ``default`` expression. Algorithms that share a method may differ in those.
+def _fill_default_arguments(default_method: str, requested_method: str) -> str:
+    """Complete the averaging expression ``requested_method`` with the trailing arguments that it omits, taken
+    from the algorithm's ``default_method`` expression. Two algorithms may use the same averaging method with
+    different default arguments.
     """
-    method, semicolon, rules = given.partition(";")
+    method, semicolon, rules = requested_method.partition(";")
     defaults, arguments = (
-        split_outside_parentheses(text.partition("(")[2].rpartition(")")[0]) for text in (default, method)
+        split_outside_parentheses(text.partition("(")[2].rpartition(")")[0])
+        for text in (default_method, method)
     )
     if len(arguments) >= len(defaults) or method.count("(") != method.count(")"):
-        return given
+        return requested_method
     completed = ", ".join([*arguments, *defaults[len(arguments) :]])
-    return f"{_strip_arguments(default)}({completed}){semicolon}{rules}"
+    return f"{_strip_arguments(default_method)}({completed}){semicolon}{rules}"
 
 
-def _fixed_setting_error(algorithm: str, setting: str, fixed: object, given: object) -> SettingsError:
+def _unchangeable_setting_error(
+    algorithm: str, setting: str, fixed_value: object, given_value: object
+) -> SettingsError:
     """Return the error for changing the order, averaging or period of an asynchronous algorithm."""
     return SettingsError(
-        f"{setting}={given!r} was given with algorithm={algorithm!r}",
-        f"expected {fixed!r}: its workers meet in pairs or send messages by a fixed rule",
+        f"{setting}={given_value!r} was given with algorithm={algorithm!r}",
+        f"expected {fixed_value!r}: its workers meet in pairs or send messages by a fixed rule",
         f"leave {setting} out, or name an algorithm with a step that all workers take, such as 'dpsgd'",
     )
 

@@ -59,7 +59,9 @@ class MuonAdamW(Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step every group by its rule; return the closure's loss, if there is a closure."""
+        """Update each param group with Muon or AdamW, as its ``"rule"`` key says; return the closure's loss,
+        if there is a closure.
+        """
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -87,7 +89,9 @@ def check_all_are_matrices(parameters: Iterable[Tensor]) -> None:
 def build_from_model(
     model: nn.Module, lr: float = 1e-3, weight_decay: float = 0.1, **settings: Any
 ) -> Optimizer:
-    """Build Muon for a model's hidden matrices and AdamW for the rest, at one rate (arXiv 2502.16982)."""
+    """Build Muon for a model's hidden matrices and AdamW for the rest, with one learning rate (arXiv
+    2502.16982).
+    """
     outside = find_embeddings_and_head(model)
     groups = []
     for group in make_weight_decay_groups(model, weight_decay):

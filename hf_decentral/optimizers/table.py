@@ -101,8 +101,9 @@ def build(
         params_or_model: a model (its trainable parameters are put into decay groups), or whatever a torch
             optimizer takes.
         embedding_scale: learning rate of the embeddings (and of a head tied to them) as a multiple of ``lr``;
-            needs a model. A token that only one of ``n`` workers has seen moves their mean by ``1/n`` of
-            Adam's step, whereas All-Reduce takes the whole step; a scale of ``n`` compensates.
+            needs a model. Under gossip, if only one of ``n`` workers sees a token, averaging shrinks Adam's
+            update of its embedding to ``1/n``. All-Reduce applies the whole update; a scale of ``n``
+            compensates.
         settings: settings of that optimizer; those that are None are left at their defaults.
 
     Raises:
@@ -116,7 +117,7 @@ def build(
     given = {setting: value for setting, value in settings.items() if value is not None}
     check_settings(key, given)
     model = params_or_model if isinstance(params_or_model, nn.Module) else None
-    scale = _resolve_embedding_scale(
+    scale = _resolve_embedding_lr_scale(
         embedding_scale, key, pregrouped=model is None or row.model_builder is not None
     )
     try:
@@ -139,8 +140,10 @@ def build(
     return optimizer
 
 
-def _resolve_embedding_scale(scale: float | None, optimizer: str, pregrouped: bool) -> float:
-    """Validate ``embedding_scale`` and return it; refuse it if embeddings cannot get their own group."""
+def _resolve_embedding_lr_scale(scale: float | None, optimizer: str, pregrouped: bool) -> float:
+    """Return the validated learning-rate multiplier for the embeddings, 1 by default. Raise a SettingsError
+    if one is given although the param groups are already fixed (``pregrouped``).
+    """
     if scale is None or scale == 1:
         return 1.0
     if not scale > 0:

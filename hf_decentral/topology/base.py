@@ -96,7 +96,7 @@ class Topology:
         return [round for round in self.list_repeating_rounds() or self.rounds() if not round.idle]
 
     def rounds(self, count: int | None = None) -> tuple[Round, ...]:
-        """Return the first ``count`` rounds; by default one period, or 64 if there is no period."""
+        """Return the first ``count`` rounds; by default one full cycle, or 64 rounds if they never repeat."""
         return tuple(self.at(step) for step in range(count or self.period or 64))
 
 
@@ -122,8 +122,8 @@ def unsupported_workers_error(
 def draw_permutation(count: int, *seeds: object) -> list[int]:
     """Return a uniformly random permutation of ``range(count)`` that depends only on the seeds.
 
-    The indices are sorted by 64 bits each of the seeds' SHAKE-128. A library's generator could differ between
-    hosts that have different versions of it.
+    It sorts the indices by 64-bit keys taken from the SHAKE-128 hash of the seeds. Unlike a library's random
+    generator, that gives the same result on hosts with different library versions.
     """
     import numpy as np  # imported late, so that looking up a name stays fast
 

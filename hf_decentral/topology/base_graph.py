@@ -14,7 +14,7 @@ WeightedEdge = tuple[int, int, float]
 """Two nodes, and the weight that each gives to the other's values."""
 
 
-class _RoundPlan(NamedTuple):
+class _RoundGroupsAndEdges(NamedTuple):
     """The plan of one round of a Base-(k+1) graph: groups of nodes that average, and weighted edges between
     other nodes.
     """
@@ -23,15 +23,15 @@ class _RoundPlan(NamedTuple):
     edges: tuple[WeightedEdge, ...] = ()
 
 
-_IDLE = _RoundPlan()
+_IDLE = _RoundGroupsAndEdges()
 
 
 def base_graph(workers: int, hosts: Hosts = None, k: int = 1) -> Topology:
     """Return the Base-(k+1) graph topology (Takezawa et al. 2023, arXiv 2305.11420), which reaches the exact
     mean of any number of workers in a few rounds.
 
-    A period ends in the exact mean, and has at most ``2 log(workers) / log(k + 1) + 2`` rounds. ``hosts`` is
-    ignored.
+    One cycle of the schedule ends in the exact mean, and has at most ``2 log(workers) / log(k + 1) + 2``
+    rounds. ``hosts`` is ignored.
 
     Args:
         k: the most peers that a worker has in a round; ``k >= workers - 1`` gives the complete graph.
@@ -51,14 +51,14 @@ def list_base2_edges(nodes: Sequence[int]) -> list[list[WeightedEdge]]:
     ]
 
 
-def _plan_base_graph_rounds(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
+def _plan_base_graph_rounds(nodes: Sequence[int], k: int) -> list[_RoundGroupsAndEdges]:
     """Return the rounds of the Base-(k+1) graph on ``nodes``, by the shorter of two constructions.
 
     Write the node count as ``p q``, where ``p`` has all its prime factors up to ``k + 1``. Either all nodes
     are averaged at once, or ``p`` blocks of ``q`` nodes are averaged first inside and then across the blocks.
     """
     direct = _plan_simple_base_graph(nodes, k)
-    rest = _remove_small_factors(len(nodes), k)
+    rest = _divide_out_small_primes(len(nodes), k)
     blocks = len(nodes) // rest
     if blocks == 1 or rest == 1:
         return direct
@@ -67,15 +67,15 @@ def _plan_base_graph_rounds(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
     return min(direct, _merge_parallel_rounds(inside) + _merge_parallel_rounds(across), key=len)
 
 
-def _plan_simple_base_graph(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
+def _plan_simple_base_graph(nodes: Sequence[int], k: int) -> list[_RoundGroupsAndEdges]:
     """Return rounds that average any number of nodes (the paper's simple Base-(k+1) graph).
 
-    The nodes are split into sets of ``a (k + 1)^p``, one for each digit ``a`` of their count in base ``k +
-    1``, largest first. Each set takes its own mean. Then each set in turn mixes with all later ones so that
-    its mean becomes the global mean: a later node pairs with one node in each of the set's ``a`` parts. The
-    parts then average internally while the later sets continue.
+    The nodes are split into sets of ``a (k + 1)^p``, one for each digit ``a`` of their count in base
+    ``k + 1``, largest first. Each set takes its own mean. Then each set in turn mixes with all later ones so
+    that its mean becomes the global mean: the set consists of ``a`` equal subsets, and each later node pairs
+    with one node of each. The subsets then average internally while the later sets continue.
     """
-    if _remove_small_factors(len(nodes), k) == 1:
+    if _divide_out_small_primes(len(nodes), k) == 1:
         return _plan_hypercube_rounds(nodes, k)
     sets: list[list[Sequence[int]]] = []  # each the list of its parts
     begin, size = 0, 1
@@ -88,7 +88,7 @@ def _plan_simple_base_graph(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
         begin += digit * size
         size //= k + 1
     own = [_plan_hypercube_rounds([node for part in parts for node in part], k) for parts in sets]
-    tails: list[list[_RoundPlan]] = []
+    tails: list[list[_RoundGroupsAndEdges]] = []
     later = len(nodes)
     for number, parts in enumerate(sets[:-1]):
         every = later  # this set and all later ones
@@ -97,11 +97,11 @@ def _plan_simple_base_graph(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
         weight = (every - later) / (every * len(parts))
         edges = tuple((i, j, weight) for part in parts for i, j in zip(others, part, strict=False))
         spread = _merge_parallel_rounds([_plan_hypercube_rounds(part, k) for part in parts])
-        tails.append([_IDLE] * number + [_RoundPlan(edges=edges), *spread])
+        tails.append([_IDLE] * number + [_RoundGroupsAndEdges(edges=edges), *spread])
     return _merge_parallel_rounds(own) + _merge_parallel_rounds(tails)
 
 
-def _plan_hypercube_rounds(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
+def _plan_hypercube_rounds(nodes: Sequence[int], k: int) -> list[_RoundGroupsAndEdges]:
     """Return rounds that average ``nodes`` exactly, as on a hypercube: the node count is split into factors
     of at most ``k + 1``, and each round averages groups of one factor's size.
     """
@@ -114,12 +114,12 @@ def _plan_hypercube_rounds(nodes: Sequence[int], k: int) -> list[_RoundPlan]:
     for factor in sorted(factors):
         first = [i for i in range(len(nodes)) if i // stride % factor == 0]
         groups = tuple(tuple(nodes[i + d * stride] for d in range(factor)) for i in first)
-        steps.append(_RoundPlan(groups))
+        steps.append(_RoundGroupsAndEdges(groups))
         stride *= factor
     return steps
 
 
-def _remove_small_factors(number: int, k: int) -> int:
+def _divide_out_small_primes(number: int, k: int) -> int:
     """Return ``number`` with its prime factors up to ``k + 1`` divided out."""
     for factor in range(2, min(k + 1, number) + 1):
         while number % factor == 0:
@@ -127,10 +127,10 @@ def _remove_small_factors(number: int, k: int) -> int:
     return number
 
 
-def _merge_parallel_rounds(schedules: Sequence[list[_RoundPlan]]) -> list[_RoundPlan]:
+def _merge_parallel_rounds(schedules: Sequence[list[_RoundGroupsAndEdges]]) -> list[_RoundGroupsAndEdges]:
     """Merge the rounds of disjoint node sets, so that they run in parallel."""
     return [
-        _RoundPlan(
+        _RoundGroupsAndEdges(
             tuple(group for step in same for group in step.groups),
             tuple(edge for step in same for edge in step.edges),
         )
@@ -138,7 +138,7 @@ def _merge_parallel_rounds(schedules: Sequence[list[_RoundPlan]]) -> list[_Round
     ]
 
 
-def _build_round(step: _RoundPlan, workers: int) -> Round:
+def _build_round(step: _RoundGroupsAndEdges, workers: int) -> Round:
     rows: list[Row] = list(Round.average(step.groups, workers).rows)
     peers: dict[int, dict[int, float]] = {}
     for i, j, weight in step.edges:

@@ -19,7 +19,8 @@ def every(steps: int, topology: Topology) -> Topology:
     ``topology``. The steps before it are local.
 
     Raises:
-        SettingsError: ``steps`` is below 1 or too large, or ``topology`` came from :func:`above`.
+        SettingsError: ``steps`` is below 1 or too large, or ``topology`` has a consensus-distance threshold
+            (:func:`above`).
     """
     if steps < 1:
         raise out_of_range("steps", steps, "1 or more", "1 is a round in every step")
@@ -44,8 +45,10 @@ def every(steps: int, topology: Topology) -> Topology:
 
 
 def insert_local_steps(steps: int, topology: Topology) -> Topology:
-    """Return a topology that communicates only on every ``steps``-th step, like :func:`every`, but without
-    postponing the switch of a ``then(first, n, second)`` schedule.
+    """Return a topology that communicates only on every ``steps``-th step, with local steps in between.
+
+    If ``topology`` switches to another one at step ``n``, the result still switches at step ``n``, whereas
+    :func:`every` moves the switch to ``steps * n``.
     """
     if topology.change:
         first, second = (insert_local_steps(steps, phase) for phase in topology.phases)
@@ -115,10 +118,13 @@ def lazy(topology: Topology) -> Topology:
 
     Differences shrink more slowly, but no longer change sign, since the eigenvalues move towards 1. So
     methods that diverge with negative eigenvalues (``d2``) work, and adapt-while-combine is stable with
-    larger steps. The neighbours stay the same, but a group's mean becomes pairwise messages.
+    larger steps. The neighbours stay the same, but a group that averaged by All-Reduce now exchanges
+    point-to-point messages.
     """
     _check_no_distance_threshold(topology, "lazy")
-    halved = lru_cache(maxsize=topology.period or 8)(lambda step: _make_lazy_round(topology(step)))
+    halved = lru_cache(maxsize=topology.period or 8)(
+        lambda step: _halve_neighbour_mixing_weights(topology(step))
+    )
     return replace(
         topology,
         name=f"lazy({topology.name})",
@@ -128,7 +134,7 @@ def lazy(topology: Topology) -> Topology:
     )
 
 
-def _make_lazy_round(round: Round) -> Round:
+def _halve_neighbour_mixing_weights(round: Round) -> Round:
     if round.idle:
         return round
     rows = ({j: weight / 2 for j, weight in row} for row in round.rows)
@@ -140,7 +146,8 @@ def then(first: Topology, steps: int, second: Topology) -> Topology:
     """Return a topology that runs ``first`` for ``steps`` steps, and then ``second`` from its start.
 
     Raises:
-        SettingsError: ``steps`` is negative, the worker counts differ, or one came from :func:`above`.
+        SettingsError: ``steps`` is negative, the worker counts differ, or either topology has a
+            consensus-distance threshold (:func:`above`).
     """
     if steps < 0:
         raise out_of_range("steps", steps, "0 or more", "0 leaves the first topology out")
@@ -181,7 +188,9 @@ def without(dead: Iterable[int], topology: Topology) -> Topology:
         workers,
         topology.period,
         lambda step: (
-            _remove_push_sum_workers(topology(step), gone) if topology.push else topology(step).without(gone)
+            _drop_workers_from_push_sum_round(topology(step), gone)
+            if topology.push
+            else topology(step).without(gone)
         ),
         phases=tuple(without(gone, phase) for phase in topology.phases),
         change=topology.change,
@@ -191,9 +200,9 @@ def without(dead: Iterable[int], topology: Topology) -> Topology:
     )
 
 
-def _remove_push_sum_workers(round: Round, dead: frozenset[int]) -> Round:
-    """Remove the ``dead`` workers from a push-sum round; each sender keeps the weight that it would have sent
-    to them.
+def _drop_workers_from_push_sum_round(round: Round, dead: frozenset[int]) -> Round:
+    """Remove the ``dead`` workers from a push-sum round; each sender keeps the mixing weight that it would
+    have sent to them.
     """
     rows = [{j: w for j, w in row if j not in dead} for row in round.rows]
     for i in dead:

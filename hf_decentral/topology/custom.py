@@ -30,7 +30,7 @@ def from_graph(graph: Any, workers: int | None = None, name: str | None = None) 
             ``[W, W]`` (torch, numpy or nested lists), in which every nonzero entry is an edge. Or a list of
             pairs of workers; a 2 x 2 adjacency matrix must therefore be an array.
         workers: number of workers, ``W``; needed if a list of pairs does not mention the last worker.
-        name: the topology's name; by default derived from the weights.
+        name: the topology's name; by default derived from the mixing weights.
 
     Raises:
         TopologyError: the graph is directed, disconnected or unreadable.
@@ -104,12 +104,12 @@ def _read_networkx(graph: Any) -> tuple[int, set[Edge]]:
     return len(nodes), {(worker[edge[0]], worker[edge[1]]) for edge in graph.edges}
 
 
-def _not_connected_error(one: Sequence[int], other: Sequence[int]) -> TopologyError:
-    """Return the error for a graph with no path from the workers ``one`` to the workers ``other``."""
+def _not_connected_error(sources: Sequence[int], unreachable: Sequence[int]) -> TopologyError:
+    """Return the error for a graph with no path from the ``sources`` to the ``unreachable`` workers."""
     return TopologyError(
-        f"there is no path from {_format_workers(one)} to {_format_workers(other)}",
+        f"there is no path from {_format_workers(sources)} to {_format_workers(unreachable)}",
         "expected a path from every worker to every other, over the edges of one period",
-        f"join the two parts, for example worker {one[0]} and worker {other[0]}",
+        f"join the two parts, for example worker {sources[0]} and worker {unreachable[0]}",
     )
 
 
@@ -152,10 +152,10 @@ def custom(matrix: Any, name: str | None = None, push: bool = False) -> Topology
         TopologyError: a matrix is not square, a weight is negative or not finite, a row or column does not
             sum to one, the graph is disconnected, or the rounds only permute values and never average them.
     """
-    matrices = _convert_to_matrices(matrix)
+    matrices = _convert_to_mixing_matrices(matrix)
     for number, weights in enumerate(matrices):
-        _check_weights(weights, number if len(matrices) > 1 else None, push)
-    matrices = [_normalize_sums(weights.clamp(min=0), 0 if push else 1) for weights in matrices]
+        _check_mixing_matrix(weights, number if len(matrices) > 1 else None, push)
+    matrices = [_normalize_rows_or_columns(weights.clamp(min=0), 0 if push else 1) for weights in matrices]
     _check_reaches_consensus(matrices)
     rounds = [Round.from_matrix(weights) for weights in matrices]
     if name is None:
@@ -164,15 +164,15 @@ def custom(matrix: Any, name: str | None = None, push: bool = False) -> Topology
     return Topology.cycle(name, rounds, push=push)
 
 
-def _convert_to_matrices(given: Any) -> list[Tensor]:
-    """Convert one or several weight matrices to a list of ``[W, W]`` float64 tensors."""
+def _convert_to_mixing_matrices(array_like: Any) -> list[Tensor]:
+    """Convert one or several mixing matrices to a list of ``[W, W]`` float64 tensors."""
     import numpy as np
     import torch
 
     try:
-        if isinstance(given, (list, tuple)):
-            given = [m.detach().cpu() if isinstance(m, torch.Tensor) else m for m in given]
-        array = np.asarray(given.detach().cpu() if isinstance(given, torch.Tensor) else given)
+        if isinstance(array_like, (list, tuple)):
+            array_like = [m.detach().cpu() if isinstance(m, torch.Tensor) else m for m in array_like]
+        array = np.asarray(array_like.detach().cpu() if isinstance(array_like, torch.Tensor) else array_like)
         stack = torch.from_numpy(array.astype(np.float64, casting="safe"))
     except (TypeError, ValueError) as error:  # ragged, or not numeric
         raise _not_a_matrix_error(str(error)) from error
@@ -192,7 +192,7 @@ _COLUMN_SUM_HELP = (
 )
 
 
-def _check_weights(weights: Tensor, round_index: int | None, push: bool) -> None:
+def _check_mixing_matrix(weights: Tensor, round_index: int | None, push: bool) -> None:
     """Check that a mixing matrix is finite and not negative, and that its rows and columns sum to one (only
     the columns for push-sum). ``round_index`` is for the message, and None for a single matrix.
     """
@@ -213,8 +213,10 @@ def _check_weights(weights: Tensor, round_index: int | None, push: bool) -> None
             raise TopologyError(f"{name} {off[0]}{where} sums to {total:.9g}", expected, advice)
 
 
-def _normalize_sums(weights: Tensor, dim: int) -> Tensor:
-    """Scale the rows (``dim`` 1) or columns to sum to one, unless they do so up to rounding."""
+def _normalize_rows_or_columns(weights: Tensor, dim: int) -> Tensor:
+    """Scale the rows (``dim=1``) or columns (``dim=0``) of a mixing matrix to sum to one, unless they do so
+    up to rounding.
+    """
     sums = weights.sum(dim, keepdim=True)
     return weights if bool(((sums - 1).abs() < _ROUNDING).all()) else weights / sums
 
@@ -246,7 +248,7 @@ def _check_reaches_consensus(matrices: Sequence[Tensor]) -> None:
 
 
 def _not_a_matrix_error(cause: str) -> TopologyError:
-    """Return the error for weights that are not a square numeric matrix."""
+    """Return the error for mixing weights that are not a square numeric matrix."""
     return TopologyError(
         f"the weights form no matrix ({cause})",
         "expected one of [workers, workers], or several of one size, one for each round",

@@ -21,7 +21,7 @@ def d_equistatic(workers: int, hosts: Hosts = None, seed: int = 0, graphs: int =
     about ``ln n``, mixing hardly slows down as workers are added. ``hosts`` is ignored.
 
     Args:
-        seed: of the draws.
+        seed: the random seed for drawing the shifts.
         graphs: ``M``, at most ``n - 1``, which gives the complete graph; 0 means ``ceil(ln n)``.
     """
     return _build_equistatic("d_equistatic", workers, seed, graphs, (1,))
@@ -40,9 +40,11 @@ def _build_equistatic(name: str, workers: int, seed: int, graphs: int, signs: tu
     if workers == 1:
         return Topology.cycle(name, [Round.identity(1)])
     if graphs > workers - 1:
-        advice = f"leave it out for {_default_graph_count(workers)}"
+        advice = f"leave it out for {_default_num_neighbour_offsets(workers)}"
         raise out_of_range("graphs", graphs, f"at most {workers - 1}, one less than workers", advice)
-    shifts = _choose_neighbour_offsets(name, workers, seed, graphs or _default_graph_count(workers), signs)
+    shifts = _choose_neighbour_offsets(
+        name, workers, seed, graphs or _default_num_neighbour_offsets(workers), signs
+    )
     shift_counts = Counter(sign * u % workers for u in shifts for sign in signs)
     # Integers are divided only once, so that the mean of all graphs is 1 / n to the last bit.
     total = workers * len(shifts) * len(signs)
@@ -50,7 +52,7 @@ def _build_equistatic(name: str, workers: int, seed: int, graphs: int, signs: tu
     return Topology.cycle(name, [build_circulant_round({0: 1 / workers, **weights}, workers)])
 
 
-def _default_graph_count(workers: int) -> int:
+def _default_num_neighbour_offsets(workers: int) -> int:
     return max(1, ceil(log(workers)))
 
 
@@ -75,7 +77,9 @@ def _choose_neighbour_offsets(
 
 
 def _compute_second_eigenvalue(workers: int, shifts: Iterable[int]) -> float:
-    """Return the second largest absolute eigenvalue of a circulant, from the Fourier transform of a row."""
+    """Return the second largest absolute eigenvalue of the mixing matrix in which every worker receives from
+    the same offsets, ``shifts``; smaller means faster mixing. It uses the Fourier transform of a row.
+    """
     import numpy as np
 
     row = np.zeros(workers)

@@ -64,9 +64,11 @@ def evaluate(
     return topology
 
 
-def _check_arguments(text: str, name: str, given: tuple[Any, ...], max_count: int) -> None:
+def _check_arguments(text: str, name: str, arguments: tuple[Any, ...], max_count: int) -> None:
     """Check that a topology's arguments in parentheses are 1 to ``max_count`` non-negative integers."""
-    if not 0 < len(given) <= max_count or not all(type(number) is int and number >= 0 for number in given):
+    if not 0 < len(arguments) <= max_count or not all(
+        type(number) is int and number >= 0 for number in arguments
+    ):
         takes = f"whole numbers of 0 or more, at most {max_count} of them" if max_count else "no arguments"
         advice = f"write {name!r} alone" + (f", or for example '{name}(4)'" if max_count else "")
         raise SettingsError(f"topology {text!r} was given", f"{name!r} takes {takes}", advice)

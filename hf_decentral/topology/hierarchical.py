@@ -12,17 +12,18 @@ from hf_decentral.topology.base_graph import WeightedEdge, list_base2_edges
 def hierarchical(workers: int, hosts: Hosts = None) -> Topology:
     """Return a topology in which each host averages with one other host per round.
 
-    The workers of a host agree after every round. With hosts of one size ``m`` the weights are ``kron(M,
-    J_m)``: ``M`` is a round of the Base-2 graph among the hosts (:mod:`hf_decentral.topology.base_graph`) and
-    ``J_m`` the mean inside a host. For ``2^r`` hosts, host ``j`` pairs with ``j ^ 1``, ``j ^ 2``, ``j ^ 4``,
-    ..., and the mean is exact after ``r`` rounds; for other counts, after a period of the Base-2 graph. Such
-    a round is sent in shards (:mod:`hf_decentral.topology.shards`), so a host sends one copy of the
-    parameters over the network.
+    The workers of a host agree after every round. With hosts of one size ``m`` the weights are
+    ``kron(M, J_m)``: ``M`` is a round of the Base-2 graph among the hosts
+    (:mod:`hf_decentral.topology.base_graph`) and ``J_m`` the mean inside a host. For ``2^r`` hosts, host
+    ``j`` pairs with ``j ^ 1``, ``j ^ 2``, ``j ^ 4``, ..., and the mean is exact after ``r`` rounds; for other
+    counts, after a period of the Base-2 graph. Each worker sends only its own slice of the parameters to the
+    other host (:mod:`hf_decentral.topology.shards`), so a host sends one copy of the parameters over the
+    network.
 
     Hosts of unequal sizes pair up on a ring at distances 1, 2, 4, ..., and each pair takes the mean of its
     workers; an unpaired host takes its own. That keeps the global mean, but only approaches it. A pair of
-    unequal hosts cannot swap shards, and uses one All-Reduce. With one worker per host (``hosts=None``) this
-    is the plain Base-2 graph.
+    unequal hosts cannot swap such slices, and uses one All-Reduce. With one worker per host (``hosts=None``)
+    this is the plain Base-2 graph.
     """
     members = group_by_host(workers, hosts)
     count = len(members)
@@ -89,11 +90,11 @@ def aer(workers: int, hosts: Hosts = None) -> Topology:
             _build_cross_host_round(edges, members, workers) for edges in list_base2_edges(range(count))
         ]
     else:
-        rounds = [Round.average(groups, workers) for groups in _list_alternating_groups(members)]
+        rounds = [Round.average(groups, workers) for groups in _list_worker_groups_per_round(members)]
     return Topology.cycle("aer", rounds)
 
 
-def _list_alternating_groups(host_groups: list[Group]) -> list[list[Group]]:
+def _list_worker_groups_per_round(host_groups: list[Group]) -> list[list[Group]]:
     """Return, for each round of the alternating exponential ring, the groups of workers that average: those
     of one host or of a pair of hosts.
     """
@@ -116,8 +117,9 @@ def _pair_hosts(distance: int, count: int) -> list[tuple[int, int]]:
     """Return the most disjoint pairs of hosts ``(j, j + distance)`` that fit on a ring of ``count`` hosts,
     sorted.
 
-    Steps of one distance form cycles. Each cycle is paired up from its smallest host, and one of odd length
-    leaves its last host unpaired. For ``2^r`` hosts these are the paper's pairs, ``j`` and ``j ^ distance``.
+    Repeatedly stepping by ``distance`` splits the ring into cycles. Each cycle is paired up from its smallest
+    host, and one of odd length leaves its last host unpaired. For ``2^r`` hosts these are the paper's pairs,
+    ``j`` and ``j ^ distance``.
     """
     pairs: list[tuple[int, int]] = []
     seen: set[int] = set()
@@ -132,13 +134,14 @@ def _pair_hosts(distance: int, count: int) -> list[tuple[int, int]]:
 
 
 def _build_cross_host_round(edges: Sequence[WeightedEdge], host_groups: list[Group], workers: int) -> Round:
-    """Return the round in which hosts of ``m`` workers each mix in pairs, along the weighted ``edges`` of one
-    round of a Base-2 graph.
+    """Return a round in which pairs of hosts, of ``m`` workers each, mix their parameters. ``edges`` lists
+    the pairs with their mixing weights, from one round of a Base-2 graph.
 
-    A round whose edges all have weight 1/2 takes the mean over both hosts of each. In other rounds worker
-    ``k`` of a host mixes with worker ``k`` of the other, so each sends its parameters once instead of ``m``
-    times. The period stays exact, since its first round has only weights of 1/2: from then on the workers of
-    a host agree, up to their local steps.
+    If all weights are 1/2, all workers of a pair of hosts average together. Otherwise worker ``k`` of a host
+    mixes only with worker ``k`` of the other, and sends its parameters once instead of ``m`` times.
+
+    That shortcut is exact if a host's workers hold equal parameters. They do, up to their local steps, since
+    the Base-2 graph's first round has only weights of 1/2.
     """
     if all(weight == 0.5 for _, _, weight in edges):
         return _build_host_pair_round([(i, j) for i, j, _ in edges], host_groups, workers)

@@ -50,8 +50,8 @@ def random_ring(workers: int, hosts: Hosts = None, seed: int = 0) -> Topology:
 def random_groups(workers: int, hosts: Hosts = None, size: int = 4, seed: int = 0) -> Topology:
     """Return a topology in which random groups of ``size`` take their means (arXiv 2007.00433).
 
-    Leftover workers enlarge some groups. A few draws repeat, since each group needs a process group for its
-    All-Reduce. ``hosts`` is ignored.
+    Leftover workers enlarge some groups. The topology cycles through a few fixed random groupings, since each
+    distinct group needs its own process group for All-Reduce. ``hosts`` is ignored.
     """
     if size < 3:
         raise out_of_range("size", size, "3 or more", "use random_matching for pairs")

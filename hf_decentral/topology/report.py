@@ -60,9 +60,9 @@ def _find_common_neighbour_offsets(round: Round) -> tuple[tuple[int, float], ...
 def summarize_topology(topology: Topology, mixing: Spectrum | None) -> dict[str, object]:
     """Return a topology's rounds, traffic and mixing rates as a dict for JSON.
 
-    A round is ``{"groups": ...}`` if it averages within groups, else ``{"rows": ...}``: for each
-    worker the ``[sender, weight]`` pairs that it sums. Values that describe a period are None if rounds are
-    redrawn.
+    A round is ``{"groups": ...}`` if it averages within groups, else ``{"rows": ...}``: for each worker the
+    ``[sender, weight]`` pairs that it sums. For a random topology that never repeats, the values that
+    describe one cycle of rounds are None.
     """
     rounds = topology.rounds()
     period = None if topology.list_repeating_rounds() is None else mixing

@@ -17,8 +17,8 @@ from hf_decentral.topology.base import Group, Topology, group_by_host
 
 @dataclass(frozen=True)
 class ShardAssignment:
-    """The workers and the weight of an average over two hosts in which each worker sends only its own shard
-    of the parameters across the network.
+    """One worker's role in an average over two hosts, in which each worker sends only its own slice (shard)
+    of the parameters across the network: its peers within and across hosts, and the mixing weight.
     """
 
     inside: Group  # the workers of its host, ascending; the `k`-th has the `k`-th shard
@@ -30,7 +30,8 @@ class ShardAssignment:
 
 def assign_shards(round: Round, hosts: Iterable[int]) -> dict[int, ShardAssignment]:
     """Return, by worker, the plan for running this round as a reduce-scatter within the host, a swap of
-    shards with a partner host, and an all-gather. Hosts whose weights do not allow that are left out.
+    shards with a partner host, and an all-gather. Hosts whose workers have differing mixing weights cannot do
+    that, and are left out.
     """
     members = group_by_host(round.workers, tuple(hosts))
     host = {worker: number for number, group in enumerate(members) for worker in group}
@@ -40,21 +41,21 @@ def assign_shards(round: Round, hosts: Iterable[int]) -> dict[int, ShardAssignme
         if len(inside) < 2 or len(others) > 1:
             continue
         across: Group = members[others.pop()] if others else ()
-        if not across and round.groups is None and _has_uniform_host_weights(round, inside, ()):
+        if not across and round.groups is None and _mixes_only_host_means(round, inside, ()):
             shards.update((worker, ShardAssignment(inside, (), 0.0)) for worker in inside)
         if (
             len(across) == len(inside)
-            and _has_uniform_host_weights(round, inside, across)
-            and _has_uniform_host_weights(round, across, inside)
+            and _mixes_only_host_means(round, inside, across)
+            and _mixes_only_host_means(round, across, inside)
         ):
             weight = dict(round.rows[inside[0]])[across[0]] * len(across)
             shards.update((worker, ShardAssignment(inside, across, weight)) for worker in inside)
     return shards
 
 
-def _has_uniform_host_weights(round: Round, own_workers: Group, partner_workers: Group) -> bool:
-    """Return whether all workers of a host use identical mixing weights, which cover exactly their own and
-    the partner host's workers and are equal within each of the two.
+def _mixes_only_host_means(round: Round, own_workers: Group, partner_workers: Group) -> bool:
+    """Return whether every worker of a host computes the same thing in this round: a weighted sum of its own
+    host's mean and the partner host's mean.
     """
     row = round.rows[own_workers[0]]
     weights = dict(row)

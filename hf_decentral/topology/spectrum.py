@@ -54,7 +54,7 @@ def spectrum(topology: Topology) -> Spectrum:
     mean = torch.full_like(matrices[0], 1.0 / topology.workers)
     rest = compose_rounds(matrices) - mean
     # For redrawn rounds the count would hold for one draw only.
-    exact = None if topology.list_repeating_rounds() is None else _count_rounds_to_mean(matrices, mean)
+    exact = None if topology.list_repeating_rounds() is None else _count_rounds_to_exact_mean(matrices, mean)
     return Spectrum(
         exact=exact,
         second_eigenvalue=0.0 if exact else spectral_radius(rest),
@@ -69,8 +69,9 @@ def measure_contraction(topology: Topology) -> float:
 
     The mean is over all directions of the differences, and over one period or 64 rounds.
 
-    If rounds are redrawn and treat all workers alike, this is the expected contraction of any differences:
-    the expectation of ``M' M`` is then a multiple of the identity on the space orthogonal to the mean.
+    For a random topology that treats all workers alike, the same factor holds in expectation whatever the
+    workers' values are. For its mixing matrices ``M``, the expectation of ``M^T M`` scales all zero-mean
+    vectors equally.
     """
     workers, rounds = topology.workers, topology.rounds()
     squares = fmean(math.fsum(w * w for row in round.rows for _, w in row) for round in rounds)
@@ -103,8 +104,8 @@ def largest_stable_step(matrices: Sequence[Tensor]) -> float:
 def spectral_radius(matrix: Tensor) -> float:
     """Return the largest absolute eigenvalue of a square matrix.
 
-    It uses Gelfand's formula ``||A^k||^(1/k)``: a period that ends in the exact mean leaves only rounding
-    error, on which an eigenvalue solver may fail.
+    It uses Gelfand's formula ``||A^k||^(1/k)``, since an eigenvalue solver may fail on a matrix that holds
+    only rounding error, as arises for topologies that reach the exact mean.
     """
     import torch
 
@@ -119,7 +120,7 @@ def spectral_radius(matrix: Tensor) -> float:
     return math.exp(logarithm)
 
 
-def _count_rounds_to_mean(matrices: Sequence[Tensor], mean: Tensor) -> int | None:
+def _count_rounds_to_exact_mean(matrices: Sequence[Tensor], mean: Tensor) -> int | None:
     """Return the number of rounds after which all workers hold the mean, or None if they never do."""
     import torch
 
@@ -147,11 +148,14 @@ class MixingSpeed:
 
 
 def measure_mixing(topology: Topology, factor: float = 1e6, max_rounds: int = MAX_ROUNDS) -> MixingSpeed:
-    """Count the rounds until the consensus distance of random values is ``factor`` times smaller.
+    """Count the rounds that a topology needs to bring random worker values ``factor`` times closer to their
+    mean.
 
-    The rounds are applied to ``[W, 4]`` normal samples, at a cost proportional to their nonzero weights. If
-    every round is the same circulant, as in a ring, counts above a thousand are computed instead: see
-    :func:`predict_rounds_to_consensus`. For redrawn rounds the result is the median of five runs.
+    The rounds are simulated on ``[W, 4]`` normal samples, at a cost proportional to their nonzero mixing
+    weights. For a random topology the result is the median of five runs.
+
+    If all workers always receive from the same offsets, as in a ring, counts above a thousand come from the
+    formula in :func:`predict_rounds_to_consensus`.
     """
     if topology.list_repeating_rounds() is None:
         draws = [_simulate_mixing(topology, factor, max_rounds, k * max_rounds).rounds for k in range(_DRAWS)]

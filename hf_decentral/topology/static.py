@@ -27,8 +27,8 @@ def star(workers: int, hosts: Hosts = None) -> Topology:
     """Return the star topology on ``W`` workers: each averages only with worker 0, along an edge of weight
     ``1 / W``.
 
-    The others keep the rest (Metropolis weights). The second eigenvalue is ``1 - 1 / W``. ``hosts`` is
-    ignored.
+    Each other worker gives its own parameters the remaining ``1 - 1 / W`` (Metropolis weights). The second
+    eigenvalue is ``1 - 1 / W``. ``hosts`` is ignored.
     """
     return Topology.cycle("star", [build_metropolis_round(workers, ((0, i) for i in range(1, workers)))])
 
@@ -39,7 +39,7 @@ def build_metropolis_round(workers: int, edges: Iterable[tuple[int, int]]) -> Ro
     An edge has ``w_ij = 1 / (1 + max(d_i, d_j))``, where ``d`` is the degree; each worker keeps the rest.
 
     Args:
-        edges: each once, and none from a worker to itself.
+        edges: the graph's undirected edges, each listed once, without self-loops.
     """
     beside: list[list[int]] = [[] for _ in range(workers)]
     for i, j in edges:
@@ -75,10 +75,12 @@ def is_power_of_two(workers: int) -> bool:
 
 
 def torus(workers: int, hosts: Hosts = None) -> Topology:
-    """Return the torus on the most nearly square grid of ``a x b`` workers; all five weights are 1/5.
+    """Return the torus on the most nearly square grid of ``a x b`` workers; a worker and its four neighbours
+    each have mixing weight 1/5.
 
     Worker ``i`` is in row ``i // b`` and column ``i % b``; ``hosts`` is ignored. The eigenvalues are
-    ``(1 + 2 cos(2 pi k / a) + 2 cos(2 pi l / b)) / 5``, the smallest near -3/5: D2 diverges on it.
+    ``(1 + 2 cos(2 pi k / a) + 2 cos(2 pi l / b)) / 5``, the smallest near -3/5: too low for the averaging
+    method ``d2`` to be stable.
     """
     if workers == 1:
         return Topology.cycle("torus", [Round.identity(1)])

@@ -15,10 +15,13 @@ def count_model_copies_sent(
 ) -> tuple[float, ...]:
     """Return what each worker sends in a round, in multiples of the parameters' bytes.
 
-    A worker in ``shards``, with ``m`` workers on its host, sends ``(m - 1) / m`` in each of its two exchanges
-    inside the host, and ``1 / m`` to the other host if there is one. A mean over ``q >= 3`` workers is one
-    ring All-Reduce, ``2 (q - 1) / q``. Otherwise a worker sends a whole copy to each receiver. It always does
-    if ``compressed``, since compressed messages cannot be summed on the way.
+    By default a worker sends a whole copy to each receiver. A mean over ``q >= 3`` workers is one ring
+    All-Reduce instead, which sends ``2 (q - 1) / q``.
+
+    A worker listed in ``shards`` splits the parameters with the ``m`` workers of its host. It sends
+    ``(m - 1) / m`` twice inside the host, and ``1 / m`` to the partner host if there is one.
+
+    If ``compressed``, the default always applies, since compressed messages cannot be summed on the way.
     """
     groups = {worker: len(group) for group in round.groups or () for worker in group}
     if compressed and round.groups is not None:  # listing the receivers of large groups is slow
