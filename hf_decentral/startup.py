@@ -24,7 +24,7 @@ _SETTING = re.compile(
 )
 _OWN_IMPORT = re.compile(r"^\s*(?:from|import) hf_decentral\b", re.M)
 _OWN_SETUP = re.compile(
-    r"^[^#\n]*\b(?:Decentralized(?:Plugin|\w*Trainer)|decentralize|QuantizedAllReduce)\b", re.M
+    r"^[^#\n]*\b(?:Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce)\b", re.M
 )
 _NOT_TRAINING = re.compile(r"(?:hf.decentral|accelerate|torchrun|torch\.distributed|pip3?)(?:$|\.(?!py$))")
 # The flags of `accelerate launch` that take no value. Its own parser would import torch.

@@ -6,11 +6,13 @@ import copy
 import io
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 
 from hf_decentral import averaging, codecs, decentralize, errors, gossip, topology
 from hf_decentral.timing import Cluster, Pairs, neighbours
+from hf_decentral.timing.links import Links
 from hf_decentral.timing.measured import Work
 from hf_decentral.transport import Memory
 from tests.processes import run
@@ -103,6 +105,13 @@ def test_closed_forms():
     from hf_decentral.cluster.costs import Wire, ring_all_reduce
 
     assert ring_all_reduce(4, 1e6, Wire(0.01, 8e6)) == pytest.approx(6 * (0.01 + 0.25))
+
+
+def test_the_example_of_link_costs():
+    ring = topology.build("ring", 2)
+    links = Links(Cluster(link="8mbit"), 2, ring)
+    for costs in (links.together(), links.of(ring(0))):
+        assert costs.arrivals(np.zeros(2), 1e6) == pytest.approx([1, 1], rel=0.1)
 
 
 def test_simulated_pairs_reach_the_mean():

@@ -26,7 +26,9 @@ def write_json(path: Path, result: Any) -> None:
 
 
 def welcome_(x: Tensor, worker: int, givers: Sequence[int]) -> Tensor:
-    """Set the row of a joining worker to the mean of the rows of ``givers``, if there are any."""
+    """Initialize a joining worker in place: set its row of the stacked parameters ``x`` to the mean of the
+    workers listed in ``givers``. If that list is empty, ``x`` is unchanged.
+    """
     if givers:
         rows = x.detach()
         rows[worker] = rows[list(givers)].mean(0)
@@ -34,19 +36,21 @@ def welcome_(x: Tensor, worker: int, givers: Sequence[int]) -> Tensor:
 
 
 def rank_of(value: float) -> int:
-    """Validate the rank of a low-rank codec."""
+    """Return the rank of a low-rank compression as an int; raise SettingsError if it is below 1."""
     if value < 1:
         raise out_of_range("rank", value, "1 or more", "4 is common")
     return int(value)
 
 
 def sentence(given: str, expected: str, advice: str) -> str:
-    """Join the three parts of an error message."""
+    """Return an error message made of what was given, what was expected, and advice on what to do."""
     return str(DecentralizedError(given, expected, advice))
 
 
 def no_wordnet(looked: Sequence[str]) -> SettingsError:
-    """Return the error for a WordNet that is in none of these places."""
+    """Return the error to raise when the WordNet corpus, which the METEOR metric needs, is in none of the
+    folders listed in ``looked``.
+    """
     return SettingsError(
         f"METEOR needs WordNet, which is not in {', '.join(looked) or 'any folder'}",
         "expected corpora/wordnet or corpora/wordnet.zip in one of these",
@@ -55,7 +59,7 @@ def no_wordnet(looked: Sequence[str]) -> SettingsError:
 
 
 def nothing_to_average() -> CheckpointError:
-    """Return the error for an average over no checkpoint."""
+    """Return the error to raise when checkpoint averaging is given an empty list of checkpoints."""
     return CheckpointError(
         "no checkpoint was given to average",
         "expected at least one folder",

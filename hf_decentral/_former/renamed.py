@@ -75,6 +75,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "timing.cluster:Distribution": {"at": "quantile", "times": "scaled"},
     "timing.iteration": {"step_seconds": "simulate_step_time", "timing": "simulate_step_breakdown"},
     "timing.links:Links": {"of": "get_round_costs", "together": "estimate_all_reduce_costs"},
+    "timing.links:RoundCosts": {"arrivals": "arrival_times"},
     "timing.measured": {"EVEN": "EQUAL_LAYERS", "read": "read_cluster_file"},
     "timing.measured:Work": {"times": "scaled"},
     "timing.planning": {"WORTH": "TIE_RATIO", "best": "pick_best_prediction"},

@@ -13,7 +13,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import NamedTuple
 
-from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, describe_format, get_gossip_format
+from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, QUANTIZED, describe_format, get_gossip_format
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import missing_flag_error, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
@@ -311,10 +311,8 @@ def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:
 
 
 SCALING_TOPOLOGIES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
-_SCALING_FORMATS = (
-    get_gossip_format(GRADIENT_ONLY[-1]),
-    GRADIENT_ONLY[-1],
-)  # the coarsest of gossip, and of all
+_COARSEST = min(QUANTIZED, key=QUANTIZED.__getitem__)
+_SCALING_FORMATS = (get_gossip_format(_COARSEST), _COARSEST)  # the coarsest of gossip, and of all
 
 
 class ScalingPoint(NamedTuple):

@@ -223,7 +223,9 @@ def test_nonsense_is_refused(tmp_path: Path):
 
 def test_the_demo_gives_equal_time_unless_steps_are_named(monkeypatch: pytest.MonkeyPatch):
     flags = []
-    monkeypatch.setattr(demo.Runner, "run", lambda self: flags.append(self.experiment.jobs()[0].flags))
+    monkeypatch.setattr(
+        demo.ExperimentRunner, "run", lambda self: flags.append(self.experiment.jobs()[0].flags)
+    )
     for given in ({}, {"seconds": 7}, {"steps": 6}):
         demo.Demo(**given).run()
     assert [each.get("max_seconds") for each in flags] == [demo.DEFAULT_SECONDS, 7, None]

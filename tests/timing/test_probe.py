@@ -159,7 +159,7 @@ def wrong_hosts(rank: int) -> str:
 
 
 def test_hosts_of_other_workers_are_refused():
-    assert all("2 numbers" in output for output in run(2, wrong_hosts))
+    assert all("[0, 1, 2]" in output for output in run(2, wrong_hosts))
 
 
 def test_the_factor_of_an_all_reduce():

@@ -48,7 +48,7 @@ def test_half_precision_is_summed_in_single(dtype: torch.dtype) -> None:
 def test_an_accelerators_half_precision_sum_is_rounded_once(dtype, weights) -> None:
     terms = torch.randn(len(weights), 1000, generator=torch.Generator().manual_seed(0)).to(dtype)
     right = torch.tensor(weights).double() @ terms.double()
-    out = WeightedSumCalculator._in_float32_whole(list(terms), weights, terms[0])
+    out = WeightedSumCalculator._sum_in_float32(list(terms), weights, terms[0])
     torch.testing.assert_close(out.double(), right, rtol=torch.finfo(dtype).eps / 2, atol=1e-6)
 
 

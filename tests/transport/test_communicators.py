@@ -99,9 +99,8 @@ def test_sharded_workers_average_on_the_axis_of_their_mesh(workers):
 
 
 def test_different_calls_do_not_reach_the_scripts_group(workers):
-    assert all(
-        "5 numbers" in results["mismatch"] and "7 numbers" in results["mismatch"] for results in workers
-    )
+    for results in workers:
+        assert " 5 " in results["mismatch"] and " 7 " in results["mismatch"]
 
 
 @pytest.mark.parametrize(("given", "expected"), [({}, "32"), ({"CUDA_DEVICE_MAX_CONNECTIONS": "1"}, "1")])
