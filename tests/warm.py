@@ -454,8 +454,6 @@ if __name__ == "__main__":
     gc.collect()
     gc.freeze()  # or the first search for garbage would copy all pages
     gc.enable()
-    with suppress(OSError):  # or gloo's woken threads preempt the holder of a lock and then spin on it
-        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     for finalizer in weakref.finalize._registry.values():  # type: ignore[attr-defined]
         finalizer.atexit = False  # to take torch's operators apart takes a tenth of a second
     arguments = _become(*_Server(int(sys.argv[1])).serve())

@@ -11,7 +11,6 @@ from torch import nn
 
 from hf_decentral.engine import stopping
 from hf_decentral.engine.parameters import count_shard_replicas, get_params, to_local
-from hf_decentral.engine.schedule import SKETCH_WIDTH, RandomProjection
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.transport.stopwatch import read_clock
 
@@ -101,6 +100,8 @@ def estimate_distance(plugin: DecentralizedPlugin) -> float:
     handles = plugin.handles
     if not handles or plugin.workers == 1:
         return 0.0
+    from hf_decentral.engine.schedule import SKETCH_WIDTH, RandomProjection  # only gossip needs it
+
     transport, sketcher = handles[0].transport, RandomProjection()
     sketch = torch.zeros((1, SKETCH_WIDTH), dtype=torch.float64, device=plugin.accelerator.device)
     params = (p for optimizer in plugin.handler.optimizers for p in get_params(optimizer))

@@ -95,9 +95,8 @@ def simulate(
     setup = SimulationSettings(
         problem, algorithm, topology, workers, size, seed, skew, skip, hosts, members, diagnostics
     )
-    return _run_simulation(
-        setup, apply_compute_deadline(cluster, deadline, setup), steps, every, progress, save
-    )
+    cluster = apply_compute_deadline(cluster, deadline, setup)
+    return _run_simulation(setup, cluster, steps, every, progress, save)
 
 
 def _run_simulation(

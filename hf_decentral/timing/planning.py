@@ -55,7 +55,7 @@ class Recommendation:
     speedup_over_allreduce: float
 
 
-def pick_best_prediction(predictions: Sequence[Prediction]) -> Prediction:
+def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
     """Return the predicted configuration that reaches All-Reduce's loss in the least time.
 
     Configurations with a warning of poor training are skipped, unless every one has such a warning.
@@ -63,7 +63,7 @@ def pick_best_prediction(predictions: Sequence[Prediction]) -> Prediction:
     Near ties are broken by these preferences, in order: All-Reduce, no compression, formats with more bits
     over the low-bit ones that only All-Reduce has, faster mixing, and fewer bytes.
     """
-    good = [row for row in predictions if not row.mark] or predictions
+    good = [row for row in rows if not row.mark] or rows
     limit = TIE_RATIO * min(row.same_loss_seconds for row in good)
 
     def preference(row: Prediction) -> tuple[bool, bool, int, float, float, float]:

@@ -17,14 +17,14 @@ from hf_decentral.errors import TopologyError
 from hf_decentral.names import NameTable, Row, import_object
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
-from hf_decentral.topology.combinators import above, every, lazy, rounds, then, without
-from hf_decentral.topology.expression import evaluate
 
 if TYPE_CHECKING:
+    from hf_decentral.topology.combinators import above, every, lazy, rounds, then, without
     from hf_decentral.topology.custom import custom, from_graph
     from hf_decentral.topology.spectrum import Spectrum, spectrum
 
 _LAZY = {"custom": "custom", "from_graph": "custom", "spectrum": "spectrum", "Spectrum": "spectrum"}
+_LAZY |= dict.fromkeys(("above", "every", "lazy", "rounds", "then", "without"), "combinators")
 
 
 class _TopologyModule(ModuleType):
@@ -194,5 +194,7 @@ def build(name: str, workers: int, hosts: Hosts = None, seed: int = 0) -> Topolo
             arguments = arguments[:-1]  # one name for one topology: base_graph(1) is base_graph
         listed = ", ".join(map(str, arguments))
         return replace(topology, name=f"{base_name}({listed})") if arguments else topology
+
+    from hf_decentral.topology.expression import evaluate  # All-Reduce runs build no topology
 
     return evaluate(name, {base_name: len(row.defaults) for base_name, row in TABLE.items()}, build_row)

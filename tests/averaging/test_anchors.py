@@ -126,7 +126,7 @@ def test_a_load_on_one_rank_is_averaged_and_a_restored_one_changes_nothing():
 ANCHORS = """
 import random, torch
 from hf_decentral import averaging, topology
-from hf_decentral.engine.bucket import Transfer
+from hf_decentral.engine.bucket import BucketTransfer
 from hf_decentral.transport import Memory
 
 draw = random.Random(0)
@@ -136,7 +136,7 @@ for name in ("diloco(int4)", "diloco(bf16)", "sparseloco(0.5, 0.7)"):
     for step in range(4):
         x += torch.tensor([draw.random() for _ in range(192)]).view(3, 64)
         exchange = method(x, topology.build("complete", 3)(0), state)
-        Transfer(exchange, x, Memory(3), step, 0, True).result()
+        BucketTransfer(exchange, x, Memory(3), step, 0, True).result()
     print(name, hash(tuple(state["anchor"][0].tolist())))
 """
 

@@ -197,7 +197,9 @@ def trained_whole(rank: int, folder: str) -> torch.Tensor:
 
 
 def refused(rank: int, workers: int, version: int, topology: str) -> None:
-    DecentralizedPlugin(topology).attach(accelerator(workers, 2, version))
+    sharding = accelerator(workers, 2, version)
+    torch.distributed.barrier()  # a worker that ends at once would strand one that still connects the mesh
+    DecentralizedPlugin(topology).attach(sharding)
 
 
 @pytest.mark.parametrize(
