@@ -25,7 +25,7 @@ from hf_decentral.plugin.start_line import describe_strategy, format_start_line
 
 
 def make_unsupported_error(given: str, reason: str) -> SettingsError:
-    """Return the SettingsError for a ``given`` option that fault-tolerant (lighthouse) runs do not support."""
+    """Return the SettingsError for an option that fault-tolerant (lighthouse) runs do not support."""
     return SettingsError(f"{given} was given with a lighthouse", reason, "leave one of them out")
 
 

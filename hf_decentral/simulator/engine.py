@@ -77,8 +77,7 @@ def simulate(
         nan: ``"stop"`` if a worker's gradient is not finite, or ``"skip"`` the local step of that worker.
         cluster, deadline: compute times, links and hosts; the seconds after which a batch is cut short.
         deaths, joins: when a worker leaves or joins: in steps, or in seconds if there is no global step.
-        progress: called with the number of steps taken, after each step.
-        save: a checkpoint file; the same call resumes from it after an interruption.
+        progress, save: a callback for the count of steps; a checkpoint file, from which the call resumes.
         diagnostics: also record sharpness and the effective learning rate; see :class:`Point`.
         changes: ``lr``, ``averaging``, ``order``, ``period``, ``delay``, which override the algorithm's.
 
