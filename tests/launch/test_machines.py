@@ -28,7 +28,7 @@ import os, signal, sys, time
 rank, signals = os.environ["RANK"], []
 for number in (signal.SIGINT, signal.SIGTERM):
     signal.signal(number, lambda number, _: signals.append(number))
-print("worker", rank, "is ready")
+os.write(1, f"worker {rank} is ready, one of {os.environ['LOCAL_WORLD_SIZE']} here\n".encode())
 while not (signals and os.path.exists("may-save")):
     if os.path.exists(f"fail{rank}"):
         raise ValueError("[bold]row 7\\x07 is broken")
@@ -49,9 +49,10 @@ def two(tmp_path):
 
 
 def start_waiting(machines, flags=""):
+    """Launch the script, and wait until every worker has its signal handlers."""
     launchers = machines.launch_all(f"{flags} waits.py")
     for launcher in launchers:
-        launcher.expect("is ready")
+        launcher.expect("is ready", times=int(launcher.expect(r"one of (\d+) here")))
     return launchers
 
 
