@@ -43,7 +43,7 @@ class DecentralizedError(Exception):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the formatted message, since ``__init__`` needs the three parts and they are not kept."""
-        return restore_error, (type(self), str(self)), self.__dict__
+        return unpickle_error, (type(self), str(self)), self.__dict__
 
 
 class SettingsError(DecentralizedError, ValueError):
@@ -94,11 +94,11 @@ class CheckpointError(DecentralizedError, RuntimeError):
     """A checkpoint that cannot be written, or that does not fit this run."""
 
 
-def restore_error(kind: type[DecentralizedError], text: str) -> DecentralizedError:
-    """Rebuild an error of class ``kind`` from its formatted message, for unpickling; ``__init__`` is
+def unpickle_error(error_class: type[DecentralizedError], text: str) -> DecentralizedError:
+    """Rebuild an error of class ``error_class`` from its formatted message, for unpickling; ``__init__`` is
     skipped.
     """
-    error = kind.__new__(kind)
+    error = error_class.__new__(error_class)
     error.args = (text,)
     return error
 

@@ -10,7 +10,7 @@ from functools import cache
 logger = logging.getLogger(__name__)
 
 
-def show(line: str) -> None:
+def print_status(line: str) -> None:
     """Print a status line for the user: through ``logging`` if INFO is enabled, and otherwise on standard
     error.
     """

@@ -16,7 +16,7 @@ from hf_decentral.errors import unknown_name
 R = TypeVar("R")
 
 
-class NameTable(dict[str, R]):
+class NameRegistry(dict[str, R]):
     """A registry of the choices for one setting, such as all topologies, as a dict by name. An unknown name
     raises a SettingsError that suggests the nearest one.
 
@@ -44,8 +44,8 @@ def import_object(path: str) -> Any:
 
 
 @dataclass(frozen=True)
-class Row:
-    """One choice in a :class:`NameTable`, such as a topology or an optimizer: how to build it, and its
+class RegistryEntry:
+    """One choice in a :class:`NameRegistry`, such as a topology or an optimizer: how to build it, and its
     description.
 
     Attributes:

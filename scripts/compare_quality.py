@@ -225,7 +225,7 @@ def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
     low_rank: dict[int, tuple[Tensor, Tensor]] = {}
     part = {"workers": run.workers, "seed": run.seed}
     shards = [data.batches(run.block, run.batch, worker=w, **part) for w in range(run.workers)]
-    held_out = data.validation(run.block, 64, limit=run.contexts)
+    held_out = data.make_validation_batches(run.block, 64, limit=run.contexts)
     curve: list[dict[str, float]] = []
     recent: list[float] = []
     began = time.perf_counter()

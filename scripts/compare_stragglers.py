@@ -18,9 +18,9 @@ from statistics import median
 from hf_decentral.errors import DecentralizedError, no_traceback
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import problems
-from hf_decentral.simulator.asynchronous import Asynchronous
+from hf_decentral.simulator.asynchronous import AsyncSimulation
 from hf_decentral.simulator.deadline import apply_compute_deadline
-from hf_decentral.simulator.lockstep import Simulation
+from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.timing import Cluster
 
@@ -45,7 +45,7 @@ def measure_time_to_loss(
     cluster = Cluster(COMPUTE, slow={0: slow}, link=args.link)
     if method.endswith("deadline"):
         cluster = apply_compute_deadline(cluster, DEADLINE, setup)
-    run = (Asynchronous if algorithm.alone else Simulation)(setup, cluster=cluster)
+    run = (AsyncSimulation if algorithm.alone else LockstepSimulation)(setup, cluster=cluster)
     while run.done < args.steps and run.seconds < limit:
         try:
             run.step()

@@ -13,15 +13,15 @@ import sys
 from dataclasses import fields
 from pathlib import Path
 
-from hf_decentral.bench.drill.cluster import preload
-from hf_decentral.bench.drill.plan import KINDS, Drill, Fault
+from hf_decentral.bench.drill.cluster import preload_libraries
+from hf_decentral.bench.drill.plan import KINDS, Fault, FaultDrillSettings
 from hf_decentral.bench.drill.runner import run_drill
 from hf_decentral.bench.drill.summary import Event
 from hf_decentral.errors import no_traceback
 from hf_decentral.files import check_writable, write_json
 
 
-def parse_arguments(arguments: list[str]) -> tuple[Drill, Path | None]:
+def parse_arguments(arguments: list[str]) -> tuple[FaultDrillSettings, Path | None]:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -29,7 +29,7 @@ def parse_arguments(arguments: list[str]) -> tuple[Drill, Path | None]:
         parser.add_argument(
             f"--{kind}", action="extend", nargs="+", default=[], metavar="SLOT@STEP", help=text
         )
-    for field in fields(Drill):
+    for field in fields(FaultDrillSettings):
         if field.metadata:
             names = dict.fromkeys([f"--{field.name}", f"--{field.name.replace('_', '-')}"])
             text = f"{field.metadata['help']} (default: %(default)r)"
@@ -38,7 +38,7 @@ def parse_arguments(arguments: list[str]) -> tuple[Drill, Path | None]:
     values = vars(parser.parse_args(arguments))
     faults = [Fault.parse(kind, text) for kind in KINDS for text in values.pop(kind)]
     path = values.pop("json")
-    return Drill(**values, faults=faults), path
+    return FaultDrillSettings(**values, faults=faults), path
 
 
 def print_event(event: Event) -> None:
@@ -54,7 +54,7 @@ def main(arguments: list[str]) -> int:
     drill, path = parse_arguments(arguments)
     if path is not None:
         check_writable(path)
-    preload()
+    preload_libraries()
     result = run_drill(drill, print_event)
     write_json(path, result)
     print(

@@ -34,9 +34,9 @@ from hf_decentral.checkpoint.directory import (
 from hf_decentral.checkpoint.folder import lacks_averaged_weights
 from hf_decentral.errors import DataError, SettingsError, no_traceback
 from hf_decentral.experiments import identity
-from hf_decentral.experiments.preparing import preparing
+from hf_decentral.experiments.preparing import wait_for_data_preparation
 from hf_decentral.experiments.recipe import at_least, option, parse
-from hf_decentral.experiments.trainer_log import MetricsLog
+from hf_decentral.experiments.trainer_log import MetricsLogCallback
 from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.text import (
     TokenBatches,
@@ -52,8 +52,8 @@ from hf_decentral.text import (
     transformer,
 )
 from hf_decentral.text.metrics import find_wordnet, get_wordnet_warning
-from hf_decentral.text.models import read_inner_dropout, task_prefix
-from hf_decentral.text.pairs import clean
+from hf_decentral.text.models import get_task_prefix, read_inner_dropout
+from hf_decentral.text.pairs import normalize_to_one_line
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
 from hf_decentral.trainer.arguments import resolve_training_settings
 from hf_decentral.trainer.saving import RESUME_LATEST
@@ -270,7 +270,7 @@ def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
     limits = {
         f"max_{side}_length": min(getattr(s, f"max_{side}_length"), longest) for side in ("source", "target")
     }
-    s.prefix = task_prefix(model.config, s.source_lang, s.target_lang, s.prefix)
+    s.prefix = get_task_prefix(model.config, s.source_lang, s.target_lang, s.prefix)
     languages = {"source_lang": s.source_lang, "target_lang": s.target_lang, "prefix": s.prefix}
     encoded = {name: encode(split, tokenizer, **limits, **languages) for name, split in pairs.items()}
     if s.generation_num_beams > 1:
@@ -283,9 +283,9 @@ def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
     return model, tokenizer, {name: (pairs[name], encoded[name]) for name in pairs}
 
 
-def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLog]:
+def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLogCallback]:
     """Return the Trainer, the splits, and the callback that logs and times the steps."""
-    with preparing(resolve_training_settings(s).comm_timeout):  # hosts may finish hours apart
+    with wait_for_data_preparation(resolve_training_settings(s).comm_timeout):  # hosts may finish hours apart
         model, tokenizer, data = load_model_and_data(s)
     encoded = {name: tokens for name, (_, tokens) in data.items()}
     if "validation" not in data and s.eval_strategy != "no" and not s.load_best_model_at_end:
@@ -303,7 +303,7 @@ def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], Metr
     # These models' own loss is the mean over a batch's tokens, whatever count they are given. With a count,
     # the stock Trainer would multiply it by the number of workers.
     trainer.model_accepts_loss_kwargs = False
-    timer = MetricsLog(trainer.plugin)
+    timer = MetricsLogCallback(trainer.plugin)
     trainer.add_callback(timer)
     return trainer, data, timer
 
@@ -324,7 +324,7 @@ def translate(trainer: TranslationTrainer, encoded: Any) -> list[str]:
     tokens = trainer.predict(encoded.select(order)).predictions[np.argsort(order)]
     tokenizer = trainer.processing_class
     tokens = np.where(tokens < 0, tokenizer.pad_token_id, tokens)  # -100 is how the Trainer pads
-    return [clean(text) for text in tokenizer.batch_decode(tokens, skip_special_tokens=True)]
+    return [normalize_to_one_line(text) for text in tokenizer.batch_decode(tokens, skip_special_tokens=True)]
 
 
 def compute_scores(s: Settings, predictions: list[str], references: list[str]) -> dict[str, Any]:
@@ -339,7 +339,7 @@ def compute_scores(s: Settings, predictions: list[str], references: list[str]) -
 
 
 def summarize_training(
-    trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLog
+    trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLogCallback
 ) -> dict[str, Any]:
     """Return the training's entries for summary.json. Collective."""
     s, plugin = trainer.args, trainer.plugin
@@ -379,7 +379,7 @@ def compute_final_loss(trainer: TranslationTrainer) -> float:
     return float(trainer.evaluate()["eval_loss"])
 
 
-def save_results(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLog) -> None:
+def save_results(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLogCallback) -> None:
     """Validate, translate and save. All workers must call it; worker 0 writes the files."""
     s, about = trainer.args, summarize_training(trainer, data, timer)
     if not s.eval_only:
@@ -394,7 +394,7 @@ def save_results(trainer: TranslationTrainer, data: dict[str, Any], timer: Metri
         return
     folder = Path(s.output_dir)
     if predictions:
-        references = [clean(sentence) for sentence in text["target"]]
+        references = [normalize_to_one_line(sentence) for sentence in text["target"]]
         for name, lines in (("predictions.txt", predictions), ("references.txt", references)):
             (folder / name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         about |= compute_scores(s, predictions, references)

@@ -33,8 +33,8 @@ from hf_decentral import DecentralizedPlugin
 from hf_decentral.config.settings import SettingFlags, read_flags
 from hf_decentral.errors import LeftBehind, no_traceback, out_of_range, unknown_name
 from hf_decentral.experiments import identity
-from hf_decentral.experiments.compare import compare, describe_outcomes
-from hf_decentral.experiments.preparing import preparing
+from hf_decentral.experiments.compare import add_time_to_baseline_loss, describe_outcomes
+from hf_decentral.experiments.preparing import wait_for_data_preparation
 from hf_decentral.experiments.recipe import at_least, option, parse
 from hf_decentral.experiments.results import read_run
 from hf_decentral.experiments.run_folder import (
@@ -44,7 +44,7 @@ from hf_decentral.experiments.run_folder import (
     get_slot_folder,
     mark_unfinished,
 )
-from hf_decentral.experiments.run_length import RunLength
+from hf_decentral.experiments.run_length import TrainingDuration
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.devices import use_cpu
 from hf_decentral.plugin.meter import Meter, estimate_distance
@@ -196,7 +196,7 @@ class Run:
     held_out: list[torch.Tensor]  # this worker's part of the validation contexts
     tokenizer: Any
     meter: Meter
-    length: RunLength
+    length: TrainingDuration
     identity: dict[str, str]  # of model, tokenizer and data
     step: int = 0
     other_steps: int = 0  # with a lighthouse, the sum of the steps that the other live hosts took
@@ -247,7 +247,7 @@ def create_plugin(s: Settings) -> DecentralizedPlugin:
 
 def build_run(s: Settings) -> Run:
     """Create the data, model, optimizer and scheduler, in the order that Accelerate needs."""
-    length = RunLength(s.max_steps, s.eval_every, s.max_seconds, s.assumed_link)
+    length = TrainingDuration(s.max_steps, s.eval_every, s.max_seconds, s.assumed_link)
     plugin = create_plugin(s)
     accelerator = plugin.accelerator
     readers = plugin.processes * (plugin.settings.slots or 1)
@@ -260,10 +260,10 @@ def build_run(s: Settings) -> Run:
     folder = RunFolder(plugin, s.output_dir, asdict(s), resume=s.resume, fixed=FIXED)
     set_seed(s.seed)
     part = {"worker": accelerator.process_index, "workers": accelerator.num_processes}
-    with preparing(plugin.settings.comm_timeout):  # hosts may finish hours apart
+    with wait_for_data_preparation(plugin.settings.comm_timeout):  # hosts may finish hours apart
         data = load_data(s)
         batches = data.batches(s.block_size, mean_batch, worker=reader, workers=readers, seed=s.seed)
-        held_out = data.validation(s.block_size, s.batch_size, **part, limit=s.eval_contexts)
+        held_out = data.make_validation_batches(s.block_size, s.batch_size, **part, limit=s.eval_contexts)
         model = build_model(s, data.tokenizer)
         about = {
             "model": f"{identity.describe_model(model)}, {s.n_layer} layers, {s.n_head} heads",
@@ -275,7 +275,7 @@ def build_run(s: Settings) -> Run:
     optimizer = plugin.optimizer(model, s.optim, **rates, betas=betas)  # (*)
     warmup, min_lr = min(s.warmup_steps, s.max_steps // 2), s.lr / 10 if s.min_lr is None else s.min_lr
     scheduler = get_cosine_with_min_lr_schedule_with_warmup(optimizer, warmup, s.max_steps, min_lr=min_lr)
-    length.stretch_schedule(scheduler, warmup)
+    length.fit_lr_schedule_to_duration(scheduler, warmup)
     # The batches are not prepared: each worker reads its own part already.
     prepared = accelerator.prepare(model, optimizer, scheduler)
     accelerator.init_trackers("logs", config={k: v for k, v in asdict(s).items() if v is not None})
@@ -317,7 +317,7 @@ def create_progress_bar(run: Run) -> tqdm[Any]:
 def train(run: Run) -> dict[str, Any]:
     """Train to the end of the run; return the last line of metrics.jsonl."""
     s, accelerator, length = run.settings, run.accelerator, run.length
-    line = run.folder.begin_log(run.step)
+    line = run.folder.start_metrics_log(run.step)
     if accelerator.is_main_process and run.step < length.total:
         mark_unfinished(run.folder.output)
     bar = create_progress_bar(run)
@@ -328,7 +328,7 @@ def train(run: Run) -> dict[str, Any]:
         losses.append(train_step(run))
         if s.average_every and step % s.average_every == 0 and run.plugin.gossips:
             run.plugin.average_parameters()
-            run.meter.count_mean(run.model)
+            run.meter.count_averaging_bytes(run.model)
         run.step = step
         run.other_steps += count_live_hosts(run) - 1
         length.update(step, run.meter, run.plugin.handler.gather)
@@ -342,7 +342,7 @@ def train(run: Run) -> dict[str, Any]:
         if paused:
             run.meter.stop(step)
         elif logged:
-            run.meter.lap(step)
+            run.meter.update_totals(step)
         if logged:
             line = collect_metrics(run, torch.stack(losses).mean(), evaluated)
             run.folder.log(line)
@@ -368,7 +368,7 @@ def save_before_exit(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saved
     """Log ``losses`` and save a checkpoint after a signal, unless this step has one; return its path."""
     bar.close()
     if saved:
-        return run.folder.checkpoints()[-1]
+        return run.folder.list_checkpoints()[-1]
     run.meter.stop(run.step)
     if losses:
         run.folder.log(collect_metrics(run, torch.stack(losses).mean(), evaluated=False))
@@ -448,7 +448,7 @@ def print_result(run: Run) -> None:
     """Print the result, and add the time to the baseline's loss to summary.json."""
     folders = [Path(run.settings.baseline or run.folder.output), run.folder.output]
     runs = [read_run(folder, str(folder)) for folder in folders]
-    compare(runs)
+    add_time_to_baseline_loss(runs)
     own = runs[-1].summary
     run.folder.write("summary.json", own)
     loss = own["val_loss"] or math.nan  # not finite: null in JSON

@@ -19,7 +19,7 @@ from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import TABLE, Algorithm, build
 from hf_decentral.simulator.base import Problem
-from hf_decentral.simulator.lockstep import Simulation
+from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.transport import Memory
 from tests.engine.cases import works
@@ -174,8 +174,8 @@ def test_the_simulations_of_a_page_can_be_run(name: str, tmp_path: Path):
     import typer
 
     from hf_decentral.cli.app import build_app
-    from hf_decentral.cli.simulate import Simulate
-    from hf_decentral.simulator.sweep import RunStore, SweepRunner
+    from hf_decentral.cli.simulate import SimulateCommand
+    from hf_decentral.simulator.sweep import SweepRunner, SweepRunStore
 
     verbs = typer.main.get_command(build_app()).commands  # type: ignore[attr-defined]
     simulated = []
@@ -183,9 +183,9 @@ def test_the_simulations_of_a_page_can_be_run(name: str, tmp_path: Path):
         context = verbs[verb].make_context(verb, words)
         if verb != "simulate":
             continue
-        settings = replace(Simulate(**context.params), steps=2, output_dir=tmp_path)
+        settings = replace(SimulateCommand(**context.params), steps=2, output_dir=tmp_path)
         settings.check()
-        runs, refused = SweepRunner(settings, RunStore(tmp_path)).run()
+        runs, refused = SweepRunner(settings, SweepRunStore(tmp_path)).run()
         assert runs and not refused
         simulated += [item["algorithm"] for item in runs]
     assert {row for row in TABLE if PAGE_OF[row] == name} <= {*simulated}
@@ -240,7 +240,7 @@ def test_the_index_has_every_row():
 @pytest.mark.parametrize("name", REAL)
 def test_the_index_tells_what_is_sent_and_kept(name: str):
     [(_, _, sends, keeps, _)] = [cells for cells in rows(INDEX, "name") if f"[{name}]" in cells[0]]
-    simulation = Simulation(
+    simulation = LockstepSimulation(
         SimulationSettings(_problem(), build(name).with_period(None), "ring", WORKERS, batch=4)
     )
     sent, steps = [], PERIOD - PERIOD % build(name).period

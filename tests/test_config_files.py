@@ -24,7 +24,9 @@ class Flags:
     name: str = ""
 
 
-CLUSTER = measured.Measured(2, Cluster("0.2", link="1gbit", latency=1e-5), measured.Work(1e6), "größer")
+CLUSTER = measured.ClusterProfile(
+    2, Cluster("0.2", link="1gbit", latency=1e-5), measured.ModelWorkload(1e6), "größer"
+)
 VALUES = {"lr": 1e-5, "name": "größer"}
 
 

@@ -8,11 +8,13 @@ import sys
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import NameTable, ParsedCall, Row, parse_call, split_outside_parentheses
+from hf_decentral.names import NameRegistry, ParsedCall, RegistryEntry, parse_call, split_outside_parentheses
 
 
 def test_a_table_answers_with_the_nearest_name() -> None:
-    table = NameTable("fruit", {"pear": Row(int), "apple": Row("math.sqrt", "a root", (4,))})
+    table = NameRegistry(
+        "fruit", {"pear": RegistryEntry(int), "apple": RegistryEntry("math.sqrt", "a root", (4,))}
+    )
     assert table.names() == ["apple", "pear"]
     assert table["apple"].make(*table["apple"].defaults) == 2
     with pytest.raises(SettingsError, match=r"(?s)nknown fruit 'appel'.*'apple'"):

@@ -45,7 +45,9 @@ def test_its_python_runs() -> None:
 def test_its_commands_run(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With curves up to 16 workers, in a folder of its own."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hf_decentral.timing.planning.predict_scaling", partial(predict_scaling, most=16))
+    monkeypatch.setattr(
+        "hf_decentral.timing.planning.predict_scaling", partial(predict_scaling, max_hosts=16)
+    )
     result = CliRunner().invoke(build_app(), shlex.split(command)[1:])
     assert result.exit_code == 0, result.output
     assert "recommended:" in result.output

@@ -12,7 +12,11 @@ from hf_decentral.config.strategy import split_all_reduce_switch
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig
-from hf_decentral.engine.switch_handler import SwitchHandler, build_gossip_phase, schedule_global_average
+from hf_decentral.engine.switch_handler import (
+    GossipThenAllReduceHandler,
+    build_gossip_phase,
+    schedule_global_average,
+)
 from hf_decentral.plugin.wrapping import build_ddp_kwargs
 from hf_decentral.topology import build
 from hf_decentral.topology.base import Hosts, Topology
@@ -27,7 +31,9 @@ class AllReduced:
     def __init__(self, averaging: str, begins: int | None = None) -> None:
         self.begins = begins
         config = SyncConfig(dist.get_world_size() if dist.is_initialized() else 1, averaging)
-        self._sync = AllReduceHandler(config) if begins is None else SwitchHandler(config, dict, begins)
+        self._sync = (
+            AllReduceHandler(config) if begins is None else GossipThenAllReduceHandler(config, dict, begins)
+        )
 
     def _update_handler_config(self, **changes: Any) -> AllReduceHandler:
         self._sync.config = replace(self._sync.config, **changes)

@@ -27,10 +27,10 @@ from torch import Tensor
 from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.errors import ParameterError, SettingsError, out_of_range
 from hf_decentral.simulator.members import Neighbours, find_partners
-from hf_decentral.timing.cluster import RandomStream, draw_uniform
+from hf_decentral.timing.cluster import RandomStreamId, draw_uniform
 from hf_decentral.transport import messages
 from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.lost import StatusNotes, describe_cause
+from hf_decentral.transport.lost import WorkerStatusStore, describe_cause
 
 _HEADER, _PAYLOAD, _REPLY = 0, 1, 2  # tags
 _GOODBYE, _MEET = 0, 1  # header values
@@ -91,7 +91,7 @@ class Meetings:
         self.sent_bytes = self.waited_seconds = 0.0
         self._group = dist.new_group(backend="gloo", timeout=self._deadline)
         self._check_same_size_and_dtype()
-        self._notes = StatusNotes(self.worker, f"meetings/{next(_number)}")
+        self._notes = WorkerStatusStore(self.worker, f"meetings/{next(_number)}")
         self._error: Exception | None = None
         self._ended = False
         self._writing = threading.Lock()  # guards the buffer
@@ -172,9 +172,9 @@ class Meetings:
     def _start_average(self) -> None:
         """Start averaging parameters, in the background, with a random neighbour that accepts requests."""
         if self._partners:
-            u = draw_uniform(self._seed, self.steps, self.worker, RandomStream.PARTNER)
+            u = draw_uniform(self._seed, self.steps, self.worker, RandomStreamId.PARTNER)
             partner = self._partners[int(u * len(self._partners))]
-            self._meeting = self._background.begin(
+            self._meeting = self._background.submit(
                 lambda: self._run_and_store_error(partner, lambda: self._request_average(partner))
             )
 
@@ -235,7 +235,7 @@ class Meetings:
             self._error = error
 
     def _make_peer_lost_error(self, lost: list[int], waited: float, cause: str) -> Exception:
-        return self._notes.explain(lost, self.averages, f"{cause}, after {waited:.0f} s")
+        return self._notes.make_peer_lost_error(lost, self.averages, f"{cause}, after {waited:.0f} s")
 
     def _raise_stored_error(self) -> None:
         if self._error is not None:

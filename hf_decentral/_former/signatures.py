@@ -130,7 +130,7 @@ for _home, _names in RENAMED.items():
 
 _add_class_attribute("engine.handle:Gossip.settle", lambda self, lanes=None: self.finish())
 _add_class_attribute(
-    "engine.handle:Gossip.flats", lambda self: [bucket.values() for bucket in self.buckets()]
+    "engine.handle:Gossip.flats", lambda self: [bucket.flatten_params() for bucket in self.buckets()]
 )
 _add_class_attribute(
     "engine.handle:Gossip.attach",
@@ -201,7 +201,7 @@ def _adapt_averaging_init(
 ) -> None:  # fmt: skip
     from hf_decentral.averaging import base
 
-    def custom_checks(plan: base.Plan) -> None:
+    def custom_checks(plan: base.GossipPlan) -> None:
         if check_topology is not None and plan.topology.workers > 1:
             check_topology(plan.topology)
         if check_optimizer is not None and plan.optimizer is not None:
@@ -227,14 +227,14 @@ def _cast_numeric_defaults(defaults: Sequence[Any], is_integer: Sequence[bool]) 
     return tuple(kinds.get(k, float)(x) if isinstance(x, int | float) else x for k, x in enumerate(defaults))
 
 
-@_register_adapter("names:Row.__init__", "make whole", _has_argument_at(4))
+@_register_adapter("names:RegistryEntry.__init__", "make whole", _has_argument_at(4))
 def _adapt_averaging_entry_init(
     init: Function, self: Any, make: Function, summary: str, defaults: Any = (), whole: Any = ()
 ) -> None:
     init(self, make, summary, _cast_numeric_defaults(defaults, whole))
 
 
-@_register_adapter("codecs:Row.__init__", "make whole", _has_argument_at(2, Callable))
+@_register_adapter("codecs:CodecEntry.__init__", "make whole", _has_argument_at(2, Callable))
 def _adapt_codec_entry_init(
     init: Function,
     self: Any,

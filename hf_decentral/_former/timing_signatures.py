@@ -14,16 +14,18 @@ from hf_decentral._former.signatures import (
 
 _accept_old_field_names("timing.cluster:Cluster", crowding="contention")
 _accept_old_field_names(
-    "timing.measured:Work",
+    "timing.measured:ModelWorkload",
     drag_seconds="message_overhead_seconds",
     crowd_seconds="fanout_overhead_seconds",
     collective_seconds="collective_overhead_seconds",
     reduce_seconds="allreduce_overhead_seconds",
 )
-_add_class_attribute("simulator.pairs:Pairs.workers", property(lambda self: len(self.steps)))
+_add_class_attribute(
+    "simulator.pairs:PairwiseGossipSimulator.workers", property(lambda self: len(self.steps))
+)
 
 
-@_register_adapter("timing.measured:Measured.stretched", "wire")
+@_register_adapter("timing.measured:ClusterProfile.stretched", "wire")
 def _accept_old_wire_argument(current: Function, self: Any, compute: float = 1.0, wire: float = 1.0) -> Any:
     return current(self, compute, link=wire, inside=wire)
 
@@ -37,7 +39,7 @@ def _allow_replicas_init_without_arguments(init: Function, self: Any) -> None:
     """
 
 
-@_register_adapter("simulator.pairs:Pairs.__init__", "split", _has_argument_at(5, bool))
+@_register_adapter("simulator.pairs:PairwiseGossipSimulator.__init__", "split", _has_argument_at(5, bool))
 def _accept_old_split_argument(
     init: Function, self: Any, cluster: Any, neighbours: Any, seed: int = 0, message_bytes: float = 0.0,
     split: bool = False, deaths: Any = None, joins: Any = None,

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from hf_decentral import codecs
 from hf_decentral._later import make_lazy_getattr
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import NameTable, ParsedCall, parse_call
-from hf_decentral.names import Row as Entry
+from hf_decentral.names import NameRegistry, ParsedCall, parse_call
+from hf_decentral.names import RegistryEntry as Entry
 
 if TYPE_CHECKING:
     from hf_decentral.averaging.base import (
@@ -33,7 +33,7 @@ def _make_builder_for_method_alias(text: str) -> Callable[..., Averaging]:
     return lambda *numbers: build(text.format(*numbers))
 
 
-TABLE = NameTable(
+TABLE = NameRegistry(
     "averaging",
     {
         "al_dsgd": Entry(
@@ -299,7 +299,7 @@ def _has_type_of_default(value: Any, default: Any) -> bool:
     return type(value) in (int, float) and isfinite(value) and (type(default) is not int or value % 1 == 0)
 
 
-def _get_codec_entry(text: str, name: str) -> codecs.Row:
+def _get_codec_entry(text: str, name: str) -> codecs.CodecEntry:
     if name in TABLE and name != "plain" and name not in codecs.TABLE:
         raise SettingsError(
             f"averaging={text!r} was given, with the method {name!r} in the place of a codec",

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
-from hf_decentral.averaging.vectors import add_scaled_, get_scratch, make_state_initializer
+from hf_decentral.averaging.vectors import add_scaled_, get_scratch_buffer, make_state_initializer
 from hf_decentral.errors import SettingsError, out_of_range
 from hf_decentral.rounds import Round, Row
 from hf_decentral.transport.wire import Send
@@ -61,9 +61,9 @@ def al_dsgd(best: float, degree: float) -> Averaging:
                 best / strength,
             )
             if not pull.idle:
-                leader_params = yield Send(pull, before, into=get_scratch(state, "there", x))
+                leader_params = yield Send(pull, before, into=get_scratch_buffer(state, "there", x))
                 sent = add_scaled_(
-                    get_scratch(state, "sent", x).copy_(x),
+                    get_scratch_buffer(state, "sent", x).copy_(x),
                     leader_params.sub_(before),
                     state.local.rate,
                     strength,

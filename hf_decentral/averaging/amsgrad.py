@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_without_momentum, needs, orders
-from hf_decentral.averaging.vectors import check_decay_factors, get_scratch, get_state_dtype
+from hf_decentral.averaging.vectors import check_decay_factors, get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Span
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -44,7 +44,7 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         size = x.shape[1]
-        sent = get_scratch(state, "sent", x, 2)
+        sent = get_scratch_buffer(state, "sent", x, 2)
         sent[:, :size].copy_(x)
         sent[:, size:].copy_(state["tracked"])
         arrived: Tensor = yield Send(round, sent, into=sent)
@@ -55,7 +55,7 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
         first, second, largest, tracked = (state[name] for name in _STATE)
         first.mul_(beta1).add_(g, alpha=1 - beta1)
         second.mul_(beta2).addcmul_(g, g, value=1 - beta2)
-        step = torch.clamp(tracked, min=least, out=get_scratch(state, "step", x))
+        step = torch.clamp(tracked, min=least, out=get_scratch_buffer(state, "step", x))
         g.copy_(step.rsqrt_().mul_(first))
         tracked.sub_(largest)
         torch.maximum(largest, second, out=largest)

@@ -12,8 +12,8 @@ from hf_decentral.averaging.outer import build_slicewise_averaging, diloco, init
 from hf_decentral.averaging.vectors import (
     add_scaled_,
     check_decay_factors,
-    check_fraction,
-    get_scratch,
+    check_fraction_in_range,
+    get_scratch_buffer,
     reset_state,
 )
 from hf_decentral.codecs.base import zero_non_finite_
@@ -44,7 +44,7 @@ def pullback(alpha: float, beta: float) -> Averaging:
         alpha: strength of the pull.
         beta: momentum of the anchor ``z``.
     """
-    check_fraction(alpha=alpha)
+    check_fraction_in_range(alpha=alpha)
     check_decay_factors(beta=beta)
 
     def land(x: Tensor, arrived: Tensor, state: State) -> None:
@@ -77,7 +77,7 @@ def palsgd(eta: float, rate: float, momentum: float) -> Averaging:
         pulled = state.scratch.get("pulled")
         if pulled is None:
             pulled = state.scratch["pulled"] = torch.empty_like(x)
-        pull = zero_non_finite_(torch.sub(state["anchor"], x, out=get_scratch(state, "pull", x)))
+        pull = zero_non_finite_(torch.sub(state["anchor"], x, out=get_scratch_buffer(state, "pull", x)))
         return (yield from outer(add_scaled_(pulled.copy_(x), pull, state.local.rate, eta), round, state))
 
     return replace(outer, exchange=exchange, informed=True, delays=False)

@@ -59,7 +59,7 @@ class Joined:
 
 
 Exchange = Generator["Send | Joined", Any, Tensor]
-Check = Callable[["Plan"], None]
+Check = Callable[["GossipPlan"], None]
 
 
 def needs(*checks: Check, push: bool = False) -> Check:
@@ -71,7 +71,7 @@ def needs(*checks: Check, push: bool = False) -> Check:
         push: the method supports push-sum rounds, in which only the columns of the mixing matrix sum to one.
     """
 
-    def check(plan: Plan) -> None:
+    def check(plan: GossipPlan) -> None:
         if plan.topology.push and not push:
             raise SettingsError(
                 f"topology {plan.topology.name!r} has weights for push-sum, and averaging is "
@@ -112,7 +112,7 @@ class Averaging:
     # round, and when parameters are added or removed. `rounds` are those that will repeat. A method without
     # it is stateless.
     prepare: Callable[[Tensor, Sequence[Round], Sequence[Span], State], None] | None = None
-    # Called with the `Plan` before training; raises a SettingsError if the method would not work
+    # Called with the `GossipPlan` before training; raises a SettingsError if the method would not work
     # with its order, topology or optimizer. Write it with `needs`.
     check: Check = _DEFAULT_CHECK
     background: bool = False  # run all of it in the background, overlapped with compute; see `Joined`
@@ -160,17 +160,17 @@ class Averaging:
         empty.
         """
         if self.background and (round.idle or not x.shape[1]):
-            return _skip_exchange(x)
+            return _exchange_nothing(x)
         return self.exchange(x, round, state)
 
 
-def _skip_exchange(x: Tensor) -> Exchange:
+def _exchange_nothing(x: Tensor) -> Exchange:
     yield Joined()
     return x
 
 
 @dataclass(frozen=True)
-class Plan:
+class GossipPlan:
     """The resolved gossip settings of one optimizer: topology, averaging method, order and delay."""
 
     topology: Topology  # who averages with whom
@@ -182,11 +182,11 @@ class Plan:
     delay: int | None = None
     # The rules for parameters with a plan of their own, and those plans by rule number, from 1.
     rules: tuple[AveragingRule, ...] = ()
-    others: Mapping[int, Plan] = field(default_factory=dict, repr=False, compare=False)
+    others: Mapping[int, GossipPlan] = field(default_factory=dict, repr=False, compare=False)
     # The local optimizer; set only while the method checks it.
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
 
-    def for_rule(self, rule: int) -> Plan:
+    def for_rule(self, rule: int) -> GossipPlan:
         """Return the gossip settings for the parameters that override the default averaging method. ``rule``
         is the 1-based number of their override in the ``averaging`` string; 0 gives the default settings.
         """
@@ -200,7 +200,7 @@ class Plan:
         return 0 if self.delay is None else self.delay - self.order.least_delay
 
     @property
-    def rows(self) -> tuple[tuple[str, str], ...]:
+    def settings_to_compare(self) -> tuple[tuple[str, str], ...]:
         """The settings that must be equal on all workers, as ``(label, value)`` pairs."""
         return (
             ("the topology", f"{self.topology.name!r} with {self.topology.workers} workers"),
@@ -236,7 +236,7 @@ def orders(*values: str) -> Check:
     (``"awc"``, ``"atc"`` or ``"cta"``) is among ``values``.
     """
 
-    def check(plan: Plan) -> None:
+    def check(plan: GossipPlan) -> None:
         if plan.order.value not in values:
             raise SettingsError(
                 f"averaging={plan.averaging!r} was given with order={plan.order.value!r}",
@@ -247,7 +247,7 @@ def orders(*values: str) -> Check:
     return check
 
 
-def mean_of_all(plan: Plan) -> None:
+def mean_of_all(plan: GossipPlan) -> None:
     """Check that every round of the plan's topology averages all participating workers equally, as All-Reduce
     does.
     """
@@ -266,7 +266,7 @@ def _averages_all_workers(topology: Topology) -> bool:
     return len(groups) <= 1 and all(group is not None and len(group) == 1 for group in groups)
 
 
-def check_symmetric_rounds(plan: Plan) -> None:
+def check_symmetric_rounds(plan: GossipPlan) -> None:
     """Check that the mixing matrix of every round of the plan's topology is symmetric."""
     if not all(round.is_symmetric for round in plan.topology.list_active_rounds()):
         raise SettingsError(
@@ -277,7 +277,7 @@ def check_symmetric_rounds(plan: Plan) -> None:
         )
 
 
-def check_static_weights(plan: Plan) -> None:
+def check_static_weights(plan: GossipPlan) -> None:
     """Check that the mixing weights are the same in every step."""
     rounds = plan.topology.list_repeating_rounds()
     if plan.topology.workers > 1 and (rounds is None or len(rounds) != 1 or plan.topology.least):
@@ -289,7 +289,7 @@ def check_static_weights(plan: Plan) -> None:
         )
 
 
-def check_sgd(plan: Plan) -> None:
+def check_sgd(plan: GossipPlan) -> None:
     """Check that the local optimizer is SGD."""
     if plan.optimizer is not None and not isinstance(plan.optimizer, torch.optim.SGD):
         raise SettingsError(
@@ -299,7 +299,7 @@ def check_sgd(plan: Plan) -> None:
         )
 
 
-def check_sgd_without_momentum(plan: Plan) -> None:
+def check_sgd_without_momentum(plan: GossipPlan) -> None:
     """Check that the local optimizer is SGD without momentum, for an averaging method that applies momentum
     itself.
     """
@@ -314,7 +314,7 @@ def check_sgd_without_momentum(plan: Plan) -> None:
             )
 
 
-def check_plain_sgd(plan: Plan) -> None:
+def check_plain_sgd(plan: GossipPlan) -> None:
     """Check that the local optimizer is SGD without momentum, for an averaging method that assumes each
     update is the learning rate times the gradient.
     """

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, oversized_message_error
-from hf_decentral.averaging.vectors import check_fraction, get_scratch, get_state_dtype
+from hf_decentral.averaging.vectors import check_fraction_in_range, get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Codec, Span, iter_cache_sized_slices, zero_non_finite_
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
@@ -35,7 +35,7 @@ def deepsqueeze(codec: Codec, gamma: float = 1.0) -> Averaging:
     Args:
         gamma: consensus step size; 1 for accurate codecs, smaller for coarser ones.
     """
-    check_fraction(_GAMMA_ADVICE, gamma=gamma)
+    check_fraction_in_range(_GAMMA_ADVICE, gamma=gamma)
     codec.spreads = True  # a parameter that is not finite must not be taken for zero
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
@@ -74,7 +74,7 @@ def choco(codec: Codec, gamma: float) -> Averaging:
     Args:
         gamma: consensus step size; 1 for exact codecs, smaller for coarser ones.
     """
-    check_fraction(_GAMMA_ADVICE, gamma=gamma)
+    check_fraction_in_range(_GAMMA_ADVICE, gamma=gamma)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         _prepare_codec(x, codec, layout, state)
@@ -149,4 +149,4 @@ def get_message_buffers(x: Tensor, codec: Codec, state: State) -> tuple[Tensor, 
     """
     if "code" not in state.scratch:
         state.scratch["code"] = x.new_zeros((len(x), codec.size(x.shape[1])), dtype=torch.uint8)
-    return state.scratch["code"], get_scratch(state, "moved", x)
+    return state.scratch["code"], get_scratch_buffer(state, "moved", x)

@@ -5,8 +5,16 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, Plan, State, check_static_weights, needs, orders
-from hf_decentral.averaging.vectors import get_scratch, make_state_initializer
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    GossipPlan,
+    State,
+    check_static_weights,
+    needs,
+    orders,
+)
+from hf_decentral.averaging.vectors import get_scratch_buffer, make_state_initializer
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -32,13 +40,13 @@ def d2() -> Averaging:
 
 def _run_d2_round(x: Tensor, round: Round, state: State) -> Exchange:
     c = state["correction"]
-    payload = get_scratch(state, "payload", x)
+    payload = get_scratch_buffer(state, "payload", x)
     sums = yield Send(round, payload.copy_(x).add_(c), into=payload)
     torch.sub(sums, x, out=c)
     return x.copy_(sums)
 
 
-def _check_d2_is_stable_on_topology(plan: Plan) -> None:
+def _check_d2_is_stable_on_topology(plan: GossipPlan) -> None:
     topology = plan.topology
     factor = compute_d2_growth_factor(topology(0).matrix()) if topology.workers > 1 else 0.0
     if not factor < 1 - _SLACK:

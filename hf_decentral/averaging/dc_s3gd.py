@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd, needs, orders
-from hf_decentral.averaging.vectors import compute_row_norms, get_scratch
+from hf_decentral.averaging.vectors import compute_row_norms, get_scratch_buffer
 from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -35,7 +35,7 @@ def dc_s3gd(lam: float) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x)
-        moved = torch.sub(averaged, x, out=get_scratch(state, "moved", x))
+        moved = torch.sub(averaged, x, out=get_scratch_buffer(state, "moved", x))
         state.scratch["rounding"] = 4 * sqrt(round.workers) * torch.finfo(moved.dtype).eps
         return averaged
 
@@ -71,7 +71,7 @@ def _compute_delay_compensation(g: Tensor, grad_norm: Tensor, displacement: Tens
     where ``displacement`` is how far averaging moved the parameters. Dividing first avoids underflow.
     """
     return zero_non_finite_(
-        torch.div(g, grad_norm.to(displacement), out=get_scratch(state, "curved", g))
+        torch.div(g, grad_norm.to(displacement), out=get_scratch_buffer(state, "curved", g))
         .square_()
         .mul_(displacement)
     )

@@ -8,7 +8,7 @@ from torch import Tensor
 from hf_decentral.averaging.base import (
     Averaging,
     Exchange,
-    Plan,
+    GossipPlan,
     State,
     check_sgd_without_momentum,
     check_static_weights,
@@ -68,7 +68,7 @@ def decentlam(beta: float) -> Averaging:
     )
 
 
-def _check_mixing_matrix_is_symmetric(plan: Plan) -> None:
+def _check_mixing_matrix_is_symmetric(plan: GossipPlan) -> None:
     weights = plan.topology(0).matrix()
     if not torch.allclose(weights, weights.T, rtol=0, atol=1e-12):
         raise SettingsError(

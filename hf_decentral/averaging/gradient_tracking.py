@@ -7,7 +7,7 @@ from torch import Tensor
 from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
 from hf_decentral.averaging.vectors import (
     add_scaled_,
-    get_scratch,
+    get_scratch_buffer,
     invert_learning_rate,
     make_state_initializer,
 )
@@ -38,7 +38,7 @@ def _run_gradient_tracking_round(x: Tensor, round: Round, state: State) -> Excha
         before.copy_(add_scaled_(x, c, rate))
         return x
     size, per_rate = x.shape[1], invert_learning_rate(rate)
-    payload = get_scratch(state, "payload", x, 2)
+    payload = get_scratch_buffer(state, "payload", x, 2)
     payload[:, size:].copy_(x).sub_(before).mul_(per_rate).add_(c)
     add_scaled_(payload[:, :size].copy_(x), c, rate)
     sums = yield Send(round, payload, into=payload)

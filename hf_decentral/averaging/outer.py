@@ -17,14 +17,14 @@ from torch import Tensor
 from hf_decentral.averaging.base import Averaging, Exchange, State, mean_of_all, needs, orders
 from hf_decentral.averaging.compressed import count_message_bytes
 from hf_decentral.averaging.pseudo_gradients import (
+    add_resync_to_exchange,
     exchange_compressed_mean,
     init_error_feedback_state,
     request_resync,
-    wrap_with_resync,
 )
 from hf_decentral.averaging.vectors import (
     check_decay_factors,
-    check_fraction,
+    check_fraction_in_range,
     get_state_dtype,
     init_zero_state,
     reset_state,
@@ -118,7 +118,7 @@ def sparseloco(density: float, rate: float, decay: float) -> Averaging:
         rate: outer learning rate.
         decay: the factor by which ``e`` is multiplied in each round.
     """
-    check_fraction(density=density)
+    check_fraction_in_range(density=density)
     _check_outer_lr_and_momentum(rate, 0.0)
     if not 0 <= decay <= 1:
         raise out_of_range("decay", decay, "from 0 to 1", "0.95 is common")
@@ -130,7 +130,7 @@ def sparseloco(density: float, rate: float, decay: float) -> Averaging:
         mean = yield from exchange_compressed_mean(x, round, state, decay=decay)
         return x if mean is None else x.copy_(state["anchor"].sub_(mean.mul_(rate)))
 
-    return _make_compressed_method(wrap_with_resync(exchange), prepare)
+    return _make_compressed_method(add_resync_to_exchange(exchange), prepare)
 
 
 def noloco(rate: float, momentum: float) -> Averaging:
@@ -191,16 +191,18 @@ def streaming_diloco(
     )
 
 
-def build_slicewise_averaging(fragments: int, keep: float, outer: OuterStep | None = None) -> Averaging:
+def build_slicewise_averaging(
+    fragments: int, local_weight: float, outer_step: OuterStep | None = None
+) -> Averaging:
     """Return an averaging method that splits the parameters into ``fragments`` slices and averages one per
-    round. The average passes through the optional ``outer`` optimizer step, and is then blended with the
-    local values, which have the weight ``keep``.
+    round. The average passes through the optional ``outer_step`` optimizer step, and is then blended with the
+    local values, which have the weight ``local_weight``.
     """
     if fragments < 1:
         raise out_of_range("fragments", fragments, "1 or more", "4 is common")
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-        if outer is not None:
+        if outer_step is not None:
             init_outer_optimizer_state(x, rounds, layout, state)
         state.setdefault("turn", 0)
 
@@ -211,10 +213,10 @@ def build_slicewise_averaging(fragments: int, keep: float, outer: OuterStep | No
 
     def land(x: Tensor, arrived: Tensor, state: State) -> None:
         span = _get_parameter_slice_for_round(x, state["turn"], fragments)
-        if outer is not None:
-            outer(arrived[:, span], state, span)
-        if keep:
-            x[:, span].mul_(keep).add_(arrived[:, span], alpha=1 - keep)
+        if outer_step is not None:
+            outer_step(arrived[:, span], state, span)
+        if local_weight:
+            x[:, span].mul_(local_weight).add_(arrived[:, span], alpha=1 - local_weight)
         else:  # zero times the infinities of a mask would be NaN
             x[:, span] = arrived[:, span]
         state["turn"] += 1
@@ -240,7 +242,7 @@ def _build_compressed_diloco(codec: Codec, rate: float, momentum: float, fragmen
             x[:, span] = _apply_outer_nesterov_step(mean, state, span, rate, momentum)
         return x
 
-    return _make_compressed_method(wrap_with_resync(exchange), prepare)
+    return _make_compressed_method(add_resync_to_exchange(exchange), prepare)
 
 
 def _check_outer_lr_and_momentum(rate: float, momentum: float) -> None:
@@ -306,11 +308,11 @@ def _compute_pseudo_gradient(x: Tensor, anchor: Tensor, state: State) -> Tensor:
     return difference.masked_fill_(anchor == x, 0.0)  # or the infinities of a mask would give NaN
 
 
-def _get_parameter_slice_for_round(x: Tensor, turn: int, fragments: int) -> slice:
-    """Return the column slice of ``x`` to synchronize in round number ``turn``, cycling through ``fragments``
+def _get_parameter_slice_for_round(x: Tensor, round_index: int, fragments: int) -> slice:
+    """Return the column slice of ``x`` to synchronize in round number ``round_index``, cycling through ``fragments``
     nearly equal slices. If the columns do not divide evenly, the first slices are one longer.
     """
     size, longer = divmod(x.shape[1], fragments)
-    k = turn % fragments
+    k = round_index % fragments
     begin = k * size + min(k, longer)
     return slice(begin, begin + size + (k < longer))

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, check_symmetric_rounds, needs
-from hf_decentral.averaging.vectors import get_scratch, get_state_dtype
+from hf_decentral.averaging.vectors import get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Span, zero_non_finite_
 from hf_decentral.codecs.low_rank import check_rank, is_worth_factorizing, list_matrices
 from hf_decentral.errors import checkpoint_mismatch_error
@@ -77,8 +77,8 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
     first, their_first, second, their_second = state.scratch["messages"]
     name = f"directions {round.key}"
     known, updated = state[name], state.scratch[name]  # [W, matchings, right]
-    values = x if x.dtype == known.dtype else get_scratch(state, "wide", x).copy_(x)
-    moved = get_scratch(state, "moved", x).zero_()
+    values = x if x.dtype == known.dtype else get_scratch_buffer(state, "wide", x).copy_(x)
+    moved = get_scratch_buffer(state, "moved", x).zero_()
     for k, swap in enumerate(round.pairwise_rounds):
         weights = [_get_signed_mixing_weight(round, swap, worker) for worker in state.local.workers]
         with record_function("hf_decentral: encode"):

@@ -53,7 +53,7 @@ def schedule_resync_if_requested(mean: Tensor, state: State) -> bool:
     return "restart due" in state
 
 
-def wrap_with_resync(exchange: Callable[..., Exchange]) -> Callable[..., Exchange]:
+def add_resync_to_exchange(exchange: Callable[..., Exchange]) -> Callable[..., Exchange]:
     """Wrap a compressed exchange so that, when a resynchronization is due, the workers instead average their
     uncompressed parameters and reset their state to that mean.
     """

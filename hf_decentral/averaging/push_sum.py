@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
-from hf_decentral.averaging.vectors import get_scratch, get_state_dtype
+from hf_decentral.averaging.vectors import get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Span
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -51,7 +51,7 @@ def _run_push_sum_round(x: Tensor, round: Round, state: State) -> Exchange:
     """
     mass: Tensor = state["mass"]
     numerator, weight = mass[:, :-1], mass[:, -1:]
-    moved = get_scratch(state, "moved", x)
+    moved = get_scratch_buffer(state, "moved", x)
     torch.div(numerator, weight, out=moved)
     still = None if x.dtype == moved.dtype else moved.to(x.dtype) == x
     torch.sub(x, moved, out=moved)

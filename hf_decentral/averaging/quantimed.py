@@ -8,7 +8,7 @@ from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, Joined, State
 from hf_decentral.averaging.compressed import count_message_bytes, get_message_buffers
-from hf_decentral.averaging.vectors import check_fraction
+from hf_decentral.averaging.vectors import check_fraction_in_range
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.blockwise import StochasticBlockwise
 from hf_decentral.errors import out_of_range
@@ -28,7 +28,7 @@ def quantimed(bits: int, epsilon: float) -> Averaging:
     """
     if bits not in (4, 8):
         raise out_of_range("bits", bits, "8 or 4", "8 is the default")
-    check_fraction(epsilon=epsilon)
+    check_fraction_in_range(epsilon=epsilon)
     codec = StochasticBlockwise(bits)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:

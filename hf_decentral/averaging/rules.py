@@ -36,7 +36,7 @@ class AveragingRule(NamedTuple):
     steps: int  # steps per round; 0 means never
 
     @property
-    def tag(self) -> tuple[str, bool]:
+    def pattern_and_is_averaged(self) -> tuple[str, bool]:
         """A summary of the rule: its glob pattern, and whether the matching parameters are averaged (True) or
         stay local (False).
         """
@@ -75,30 +75,30 @@ def _parse_rule(text: str, method: str) -> AveragingRule:
     return AveragingRule(names, method, 0) if how == "own" else AveragingRule(names, how, 1)
 
 
-def apply_rules(
+def tag_tensors_with_rules(
     model: nn.Module | None,
-    trained: Sequence[Tensor],
+    trained_params: Sequence[Tensor],
     rules: Sequence[AveragingRule],
-    others: AbstractSet[int] = frozenset(),
+    other_param_ids: AbstractSet[int] = frozenset(),
 ) -> None:
     """Tag each parameter and buffer of a model with the number of the last averaging rule that matches its
     name.
 
     Args:
         model: the model whose tensor names are matched.
-        trained: the parameters of an optimizer.
+        trained_params: the parameters of an optimizer.
         rules: the per-parameter averaging rules, in written order; they replace those of earlier calls.
-        others: the ``id`` of each parameter of other active optimizers; those keep their rules.
+        other_param_ids: the ``id`` of each parameter of other active optimizers; those keep their rules.
     """
     if model is not None:
         mark_ddp_ignored_tensors(model)
     named = _list_named_tensors(model)
-    free = [tensor for _, tensor in named if id(tensor) not in others]
+    free = [tensor for _, tensor in named if id(tensor) not in other_param_ids]
     alone = len(free) == len(named)  # else untrained tensors may carry another optimizer's rules
-    for tensor in (*trained, *(free if alone else ())):
+    for tensor in (*trained_params, *(free if alone else ())):
         vars(tensor).pop(_RULE, None)
     tied: dict[object, list[Tensor]] = {}  # tensors that share memory get the same rule
-    for tensor in (*trained, *free) if rules else ():
+    for tensor in (*trained_params, *free) if rules else ():
         tied.setdefault(_get_storage_key(tensor), []).append(tensor)
     for number, rule in enumerate(rules, 1):
         chosen = (
@@ -168,7 +168,7 @@ def _get_storage_key(tensor: Tensor) -> object:
     return (pointer, tensor.shape) if pointer else id(tensor)
 
 
-def get_rule_number(tensor: Tensor) -> int:
+def get_tensor_rule_index(tensor: Tensor) -> int:
     """Return the 1-based number of the per-parameter averaging rule that a tensor is tagged with; 0 means the
     default averaging.
     """

@@ -20,11 +20,11 @@ from hf_decentral.averaging.base import (
     oversized_message_error,
 )
 from hf_decentral.averaging.pseudo_gradients import (
+    add_resync_to_exchange,
     request_resync,
     schedule_resync_if_requested,
-    wrap_with_resync,
 )
-from hf_decentral.averaging.vectors import check_fraction, get_scratch, init_zero_state
+from hf_decentral.averaging.vectors import check_fraction_in_range, get_scratch_buffer, init_zero_state
 from hf_decentral.codecs.base import SMALL_BUCKET_BYTES, Codec, Span, align_bytes, zero_non_finite_
 from hf_decentral.codecs.sparse import count_selected_elements
 from hf_decentral.rounds import Round, Row
@@ -48,15 +48,15 @@ def scalecom(fraction: float, beta: float) -> Averaging:
         fraction: the share of the elements to send, in (0, 1]; at least one element is sent.
         beta: how fast the residual absorbs what was not sent, in (0, 1].
     """
-    check_fraction(fraction=fraction, beta=beta)
+    check_fraction_in_range(fraction=fraction, beta=beta)
 
-    @wrap_with_resync
+    @add_resync_to_exchange
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         anchor, lost = state["anchor"], state["lost"]
         turn = state.get("sent", 0)
         # The local update. Subtracting nearby values first keeps its precision.
-        update = zero_non_finite_(torch.sub(x, anchor, out=get_scratch(state, "update", x)))
-        total = torch.add(update, lost, out=get_scratch(state, "meant", x))
+        update = zero_non_finite_(torch.sub(x, anchor, out=get_scratch_buffer(state, "update", x)))
+        total = torch.add(update, lost, out=get_scratch_buffer(state, "meant", x))
         count = count_selected_elements(fraction, x.shape[1])
         if count < x.shape[1]:
             indices = yield from _broadcast_top_k_indices(total, count, turn, round, state)
@@ -94,12 +94,14 @@ def _init_scalecom_state(
     init_zero_state(state, "lost", x)
 
 
-def _broadcast_top_k_indices(update: Tensor, count: int, turn: int, round: Round, state: State) -> Exchange:
+def _broadcast_top_k_indices(
+    update: Tensor, count: int, round_index: int, round: Round, state: State
+) -> Exchange:
     """Return the sorted indices ``[local workers, count]`` that all workers send in this round: those of the
     largest elements of one worker's update. The workers take turns to choose and broadcast them.
     """
     members, *_ = round.groups or ((0,),)  # one group, which takes its mean
-    leader = members[turn % len(members)]
+    leader = members[round_index % len(members)]
     codec = _IndexCodec()
     if "code" not in state.scratch:
         state.scratch["code"] = update.new_zeros((len(update), codec.size(count)), dtype=torch.uint8)

@@ -14,7 +14,7 @@ from torch import Tensor
 from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_without_momentum, needs, orders
 from hf_decentral.averaging.vectors import (
     check_decay_factors,
-    get_scratch,
+    get_scratch_buffer,
     make_state_initializer,
     reset_state,
 )
@@ -30,14 +30,16 @@ def _save_parameters_before_step(g: Tensor, x: Tensor, state: State) -> None:
     """Copy the parameters ``x`` before the optimizer step, so that the step's update can be computed
     afterwards.
     """
-    get_scratch(state, "start", x).copy_(x)
+    get_scratch_buffer(state, "start", x).copy_(x)
 
 
 def _compute_optimizer_update(x: Tensor, state: State) -> Tensor:
     """Return how much the last optimizer step changed the parameters ``x``. The result is zero if no step was
     taken. It is also zero where ``x`` is not finite, such as ``-inf`` in an attention mask.
     """
-    return zero_non_finite_(torch.sub(x, state.scratch.get("start", x), out=get_scratch(state, "update", x)))
+    return zero_non_finite_(
+        torch.sub(x, state.scratch.get("start", x), out=get_scratch_buffer(state, "update", x))
+    )
 
 
 _make_method = partial(
@@ -67,7 +69,7 @@ def anytime(power: float) -> Averaging:
         steps = state.get("steps", 0) + 1
         weight = float(steps) ** power
         total = state.get("total", 0.0) + weight
-        sent, update = get_scratch(state, "sent", x, 2), _compute_optimizer_update(x, state)
+        sent, update = get_scratch_buffer(state, "sent", x, 2), _compute_optimizer_update(x, state)
         query, lead = sent.tensor_split(2, 1)
         torch.mul(update, weight, out=lead).add_(state["lead"])
         torch.mul(lead, weight / total, out=query).sub_(update).add_(x)
@@ -89,7 +91,7 @@ def optimistic() -> Averaging:
     """
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        sent = torch.sub(x, state["lead"], out=get_scratch(state, "sent", x))
+        sent = torch.sub(x, state["lead"], out=get_scratch_buffer(state, "sent", x))
         averaged: Tensor = yield Send(round, sent, into=sent)
         return x.copy_(averaged.add_(state["lead"].copy_(_compute_optimizer_update(x, state))))
 
@@ -110,7 +112,7 @@ def dadam3(beta1: float, beta2: float, beta3: float) -> Averaging:
         first, second, largest = state["first"], state["second"], state["largest"]
         first.mul_(beta1).add_(g, alpha=1 - beta1)
         second.mul_(beta2).addcmul_(g, g, value=1 - beta2)
-        scratch = get_scratch(state, "update", x)
+        scratch = get_scratch_buffer(state, "update", x)
         largest.lerp_(torch.maximum(largest, second, out=scratch), 1 - beta3)
         torch.div(first, torch.sqrt(largest, out=scratch).add_(_EPS), out=g)
 

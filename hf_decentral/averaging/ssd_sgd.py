@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, check_plain_sgd, needs, orders
-from hf_decentral.averaging.vectors import get_scratch, make_state_initializer, reset_state
+from hf_decentral.averaging.vectors import get_scratch_buffer, make_state_initializer, reset_state
 from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -34,7 +34,7 @@ def ssd_sgd(b: float) -> Averaging:
             reset_state(averaged, state)
             return averaged
         # Not through the gradient: the optimizer may skip or negate that, and the drift must be what moved.
-        moved = zero_non_finite_(torch.sub(x, state["before"], out=get_scratch(state, "moved", x)))
+        moved = zero_non_finite_(torch.sub(x, state["before"], out=get_scratch_buffer(state, "moved", x)))
         ahead = moved.mul_(b * state.local.rate).add_(x).to(x.dtype)
         state["drift"].add_(zero_non_finite_(ahead - x))
         return ahead

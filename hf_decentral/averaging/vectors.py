@@ -21,7 +21,7 @@ def check_decay_factors(**decays: float) -> None:
             raise out_of_range(name, value, "0 or more and below 1", "0.9 is common")
 
 
-def check_fraction(advice: str = "leave it out for the default", **shares: float) -> None:
+def check_fraction_in_range(advice: str = "leave it out for the default", **shares: float) -> None:
     """Raise a SettingsError for a fraction outside (0, 1]."""
     for name, value in shares.items():
         if not 0 < value <= 1:
@@ -84,7 +84,7 @@ def reset_state(x: Tensor, state: State) -> None:
             item.zero_()
 
 
-def get_scratch(state: State, name: str, x: Tensor, vectors: int = 1) -> Tensor:
+def get_scratch_buffer(state: State, name: str, x: Tensor, vectors: int = 1) -> Tensor:
     """Return the reusable buffer ``name``, with the rows of ``x`` and ``vectors`` times its columns. It is at
     least float32, and its contents are undefined.
     """

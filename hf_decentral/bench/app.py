@@ -73,16 +73,16 @@ def _check_settings_and_memory(settings: BenchmarkSettings | CalibrationSettings
     hosts, workers_per_host = settings.workers
     workers = hosts * workers_per_host
     if isinstance(settings, BenchmarkSettings):
-        variants.parse_variants(settings.names, hosts, workers_per_host)
+        variants.parse_variants(settings.variant_names, hosts, workers_per_host)
         profile = None if settings.profile is None else f"{settings.profile}/trace.json"
         for path in filter(None, (settings.json, settings.png, profile)):
             files.check_writable(Path(path))
         if settings.png is not None:
             pictures.create_figure(1, 1)  # fail before the long run if matplotlib is missing
     settings.get_link_rates(hosts)
-    if settings.slow and max(settings.slow) >= workers:
+    if settings.slowdown_by_rank and max(settings.slowdown_by_rank) >= workers:
         expected = f"workers from 0 to {workers - 1}"
-        raise out_of_range("--slow-worker", max(settings.slow), expected, "lower it")
+        raise out_of_range("--slow-worker", max(settings.slowdown_by_rank), expected, "lower it")
     if settings.link != "none":
         check_namespace_requirements()
     from hf_decentral.bench.models import MEMORY_FACTOR, count_parameter_bytes

@@ -25,27 +25,27 @@ from hf_decentral import topology
 from hf_decentral.bench.calibrate_report import FAILURE_KEY, find_noisy_measurements, get_load_per_core
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.bench.models import (
-    TrainingRun,
+    BenchmarkTrainingRun,
     WorkerContext,
     build_model,
     count_parameter_bytes,
     init_worker_context,
 )
 from hf_decentral.bench.settings import CalibrationSettings
-from hf_decentral.bench.variants import Variant, parse_variant
+from hf_decentral.bench.variants import BenchmarkVariant, parse_variant
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import LaunchError
 from hf_decentral.timing.calibration import RawMeasurements, measure_cluster
-from hf_decentral.timing.candidates import Candidate
+from hf_decentral.timing.candidates import CandidateConfig
 from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
 from hf_decentral.timing.iteration import DDP_BUCKET, MIB, simulate_step_time
-from hf_decentral.timing.measured import Measured, serialize_cluster
+from hf_decentral.timing.measured import ClusterProfile, serialize_cluster
 from hf_decentral.timing.predict import build_sync_method
 from hf_decentral.timing.probe import Progress, translate_connection_errors
-from hf_decentral.timing.timers import StepSummary, StepTimer
+from hf_decentral.timing.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.transport.processes import assign_host_numbers, get_hostname_and_node_rank
 from hf_decentral.transport.stopwatch import read_clock
 
@@ -113,13 +113,13 @@ def run_calibration(
 
 def time_steps(
     settings: CalibrationSettings, world: WorkerContext, seconds: float, progress: Progress
-) -> StepSummary:
+) -> StepTimeSummary:
     """Time training steps without communication for about ``seconds``, equally many on every worker.
     Collective.
     """
-    trainee = TrainingRun(parse_variant("none"), settings, world)
+    trainee = BenchmarkTrainingRun(parse_variant("none"), settings, world)
     optimizer: Any = trainee.loop.optimizer  # never None without communication
-    timer = StepTimer(optimizer, trainee.loop.module)
+    timer = StepPhaseTimer(optimizer, trainee.loop.module)
     until = read_clock(world.device) + seconds
     for number in range(WARMUP_STEPS):
         trainee.step(number)
@@ -151,7 +151,7 @@ def _free_memory(device: torch.device) -> None:
 
 
 def _measure_cluster(
-    local_steps: StepSummary, settings: CalibrationSettings, world: WorkerContext, progress: Progress
+    local_steps: StepTimeSummary, settings: CalibrationSettings, world: WorkerContext, progress: Progress
 ) -> RawMeasurements:
     """Measure the links and codecs, and gather the results of all workers. Collective."""
     device, places = world.device, world.gather(get_hostname_and_node_rank())
@@ -188,12 +188,12 @@ def _describe_model(settings: CalibrationSettings) -> str:
 
 
 def _add_communication_overheads(
-    measured: Measured,
+    profile: ClusterProfile,
     measurements: RawMeasurements,
     settings: CalibrationSettings,
     world: WorkerContext,
     progress: Progress,
-) -> Measured:
+) -> ClusterProfile:
     """Measure how much communication slows real steps, and add that to the cluster description. Collective.
 
     On CPUs a failed measurement is not fatal: the description gets a note with the reason instead.
@@ -203,36 +203,36 @@ def _add_communication_overheads(
     """
     seconds = OVERHEADS_SHARE * settings.seconds
     # Hosts may come from a launch file, so the timed steps must not detect them on their own.
-    settings = replace(settings, apart=len(set(measured.hosts)) == measured.workers)
+    settings = replace(settings, apart=len(set(profile.hosts)) == profile.workers)
     try:
         with translate_connection_errors():
             workload, names = (
-                measured,
-                [name for _, name in _list_topologies_for_overhead_measurement(measured)],
+                profile,
+                [name for _, name in _list_topologies_for_overhead_measurement(profile)],
             )
-            least = sum(predict_step_time_without_overhead(measured, name)[0] for name in names)
+            least = sum(predict_step_time_without_overhead(profile, name)[0] for name in names)
             least *= _WARMUP + _MIN_OVERHEAD_STEPS
             if least > _MAX_OVERHEAD_OVERRUN * seconds:
-                alone = _SOLO_STEPS * measured.cluster.distribution.mean
+                alone = _SOLO_STEPS * profile.cluster.distribution.mean
                 share = seconds / (least + alone)
-                settings = shrink_workload(settings, measured, world.worker, share)
+                settings = shrink_emulated_workload(settings, profile, world.worker, share)
                 workload = measurements.build_cluster_description(
                     world.gather(time_steps(settings, world, share * alone, progress))
                 )
-            make = partial(TrainingRun, settings=settings, world=world)
+            make = partial(BenchmarkTrainingRun, settings=settings, world=world)
             extra = measure_communication_overheads(workload, make, world, seconds, progress)
     except Exception as error:  # keep the earlier measurements, whatever went wrong
         failure = _make_overhead_measurement_error(f"{type(error).__name__}: {error}")
         if world.device.type != "cpu":
             raise failure from error
-        return _add_failure_note(measured, failure)
-    scale = measured.work.parameter_bytes / workload.work.parameter_bytes
+        return _add_failure_note(profile, failure)
+    scale = profile.work.parameter_bytes / workload.work.parameter_bytes
     work: dict[str, Any] = {name: scale * value for name, value in extra.items()}
-    return replace(measured, work=replace(measured.work, **work))
+    return replace(profile, work=replace(profile.work, **work))
 
 
-def _add_failure_note(measured: Measured, failure: LaunchError) -> Measured:
-    return replace(measured, about={**measured.about, FAILURE_KEY: " ".join(str(failure).split())})
+def _add_failure_note(profile: ClusterProfile, failure: LaunchError) -> ClusterProfile:
+    return replace(profile, about={**profile.about, FAILURE_KEY: " ".join(str(failure).split())})
 
 
 def _make_overhead_measurement_error(cause: str) -> LaunchError:
@@ -244,40 +244,40 @@ def _make_overhead_measurement_error(cause: str) -> LaunchError:
     )
 
 
-def shrink_workload(
-    settings: CalibrationSettings, measured: Measured, worker: int, fraction: float
+def shrink_emulated_workload(
+    settings: CalibrationSettings, profile: ClusterProfile, worker: int, fraction: float
 ) -> CalibrationSettings:
     """Return settings for an emulated model with a fraction of the measured size and step time."""
-    own = measured.cluster.distribution.mean * measured.cluster.slow.get(worker, 1.0)
+    own = profile.cluster.distribution.mean * profile.cluster.slow.get(worker, 1.0)
     return replace(
         settings,
         shapes="uniform",
         step_seconds=fraction * (settings.step_seconds or own),  # emulation slows the slow workers itself
-        parameter_bytes=fraction * measured.work.parameter_bytes,
+        parameter_bytes=fraction * profile.work.parameter_bytes,
     )
 
 
-def _list_topologies_for_overhead_measurement(measured: Measured) -> Iterator[tuple[str, str]]:
+def _list_topologies_for_overhead_measurement(profile: ClusterProfile) -> Iterator[tuple[str, str]]:
     """Yield the trial runs that measure how much communication slows training.
 
-    Each is a pair of the :class:`Work` field to fill in and the topology to train with. A field may be
+    Each is a pair of the :class:`ModelWorkload` field to fill in and the topology to train with. A field may be
     measured with several topologies.
     """
     # Each worker sends one copy at a time.
     yield "message_overhead_seconds", "one_peer_exponential"
-    if len(set(measured.hosts)) == measured.workers:
+    if len(set(profile.hosts)) == profile.workers:
         # Pairs exchange one copy. With several workers per host, aer would use collectives.
         yield "message_overhead_seconds", "aer"
-    if measured.workers > 2:  # with two workers, these are single-copy exchanges too
+    if profile.workers > 2:  # with two workers, these are single-copy exchanges too
         # A ring of three is the global mean, which is sent as one collective.
-        yield "fanout_overhead_seconds", "ring" if measured.workers > 3 else "lazy(ring)"
+        yield "fanout_overhead_seconds", "ring" if profile.workers > 3 else "lazy(ring)"
         yield "collective_overhead_seconds", "complete"
     yield "allreduce_overhead_seconds", ALLREDUCE
 
 
 def measure_communication_overheads(
-    measured: Measured,
-    make_run: Callable[[Variant], TrainingRun],
+    profile: ClusterProfile,
+    make_run: Callable[[BenchmarkVariant], BenchmarkTrainingRun],
     world: WorkerContext,
     seconds: float,
     progress: Progress,
@@ -285,14 +285,14 @@ def measure_communication_overheads(
     """Train with several topologies, and return how many seconds longer their steps take than predicted.
     Collective.
 
-    The result maps each overhead field of :class:`Work` to its seconds.
+    The result maps each overhead field of :class:`ModelWorkload` to its seconds.
     """
     extra: dict[str, list[float]] = {}
-    share = seconds / len(list(_list_topologies_for_overhead_measurement(measured)))
-    for overhead, name in _list_topologies_for_overhead_measurement(measured):
-        expected, copies = predict_step_time_without_overhead(measured, name)
+    share = seconds / len(list(_list_topologies_for_overhead_measurement(profile)))
+    for overhead, name in _list_topologies_for_overhead_measurement(profile):
+        expected, copies = predict_step_time_without_overhead(profile, name)
         steps = int(min(max(share / expected - _WARMUP, _MIN_OVERHEAD_STEPS), _MAX_OVERHEAD_STEPS))
-        trainee = make_run(parse_variant(_get_ddp_variant_name(measured) if name == ALLREDUCE else name))
+        trainee = make_run(parse_variant(_get_ddp_variant_name(profile) if name == ALLREDUCE else name))
         took, _ = trainee.time_steps(0, _WARMUP, steps + steps % 2)
         trainee.close()
         del trainee
@@ -302,22 +302,20 @@ def measure_communication_overheads(
     return {overhead: fmean(values) for overhead, values in extra.items()}
 
 
-def _get_ddp_variant_name(measured: Measured) -> str:
+def _get_ddp_variant_name(profile: ClusterProfile) -> str:
     """Return the name of the DDP variant with the bucket size that the planner assumes."""
-    size = build_sync_method(measured, Candidate(ALLREDUCE, PLAIN)).bucket_bytes
+    size = build_sync_method(profile, CandidateConfig(ALLREDUCE, PLAIN)).bucket_bytes
     return "ddp" if size == DDP_BUCKET else f"ddp:{size / MIB:g}mb"
 
 
-def predict_step_time_without_overhead(measured: Measured, topology_name: str) -> tuple[float, float]:
+def predict_step_time_without_overhead(profile: ClusterProfile, topology_name: str) -> tuple[float, float]:
     """Return a topology's step time as predicted from link rates alone, and how many copies of the parameters
     a worker sends per step.
     """
     rounds = (
-        None
-        if topology_name == ALLREDUCE
-        else topology.build(topology_name, measured.workers, measured.hosts)
+        None if topology_name == ALLREDUCE else topology.build(topology_name, profile.workers, profile.hosts)
     )
     took, sent = simulate_step_time(
-        measured, build_sync_method(measured, Candidate(topology_name, PLAIN, rounds))
+        profile, build_sync_method(profile, CandidateConfig(topology_name, PLAIN, rounds))
     )
-    return took, 1.0 if rounds is None else sent / measured.work.parameter_bytes
+    return took, 1.0 if rounds is None else sent / profile.work.parameter_bytes

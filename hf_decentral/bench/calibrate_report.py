@@ -16,8 +16,8 @@ from hf_decentral import files
 from hf_decentral.bench.settings import CalibrationSettings
 from hf_decentral.errors import LaunchError
 from hf_decentral.timing.describe import get_link_estimates
-from hf_decentral.timing.measured import LinkEstimate, LinkProbeResult, Measured, deserialize_cluster
-from hf_decentral.timing.timers import StepSummary
+from hf_decentral.timing.measured import ClusterProfile, LinkEstimate, LinkProbeResult, deserialize_cluster
+from hf_decentral.timing.timers import StepTimeSummary
 from hf_decentral.timing.units import bits_per_second
 
 MAX_STEP_SPREAD = 0.25  # interquartile range of a worker's compute times, relative to their median
@@ -36,7 +36,10 @@ def get_load_per_core() -> float:
 
 
 def find_noisy_measurements(
-    steps: Sequence[StepSummary], probed: LinkProbeResult, measured: Measured, loads: Sequence[float]
+    steps: Sequence[StepTimeSummary],
+    link_probe: LinkProbeResult,
+    profile: ClusterProfile,
+    loads: Sequence[float],
 ) -> list[str]:
     """Return a message for each measurement whose repeats varied too much."""
     notes = []
@@ -49,9 +52,9 @@ def find_noisy_measurements(
                 f"to compute a step (quartiles {spread:.0%} apart, at most {MAX_STEP_SPREAD:.0%}"
                 f"{_describe_cpu_load(loads[worker])})"
             )
-    step = measured.cluster.distribution.mean
-    for name, line in get_link_estimates(probed).items():
-        transfer_seconds = measured.work.parameter_bytes * 8 / line.bits_per_second
+    step = profile.cluster.distribution.mean
+    for name, line in get_link_estimates(link_probe).items():
+        transfer_seconds = profile.work.parameter_bytes * 8 / line.bits_per_second
         if line.spread > MAX_LINK_SPREAD and line.spread * transfer_seconds > NEGLIGIBLE_STEP_SHARE * step:
             notes.append(
                 f"{_LINK_TITLES[name]} repeated a message with quartiles {line.spread:.0%} apart "
@@ -81,20 +84,20 @@ def _format_ms(seconds: float) -> str:
     return f"{seconds * 1e3:.4g} ms"
 
 
-def report_result(settings: CalibrationSettings, raw: Mapping[str, Any]) -> None:
+def report_result(settings: CalibrationSettings, raw_results: Mapping[str, Any]) -> None:
     """Write the calibration's result to the cluster file, and print it as a table.
 
     Raise an error instead if the measurements were too noisy and ``--force`` was not given.
     """
-    if raw["disturbed"] and not settings.force:
+    if raw_results["disturbed"] and not settings.force:
         raise LaunchError(
-            f"the measurement was disturbed: {'; '.join(raw['disturbed'])}",
+            f"the measurement was disturbed: {'; '.join(raw_results['disturbed'])}",
             "a reliable plan needs repeats that agree",
             "stop what else runs on these hosts and their network, and calibrate again, with --seconds 90 "
             "for more repeats; --force writes it anyway, with its uncertainty",
         )
-    files.write_json(Path(settings.out), raw["measured"])
-    measured = deserialize_cluster(raw["measured"], settings.out)
+    files.write_json(Path(settings.out), raw_results["measured"])
+    measured = deserialize_cluster(raw_results["measured"], settings.out)
     hosts = len(set(measured.hosts))
     title = f"{measured.workers} workers on {hosts} host{'s' if hosts > 1 else ''}, {measured.model}"
     table = Table("what", "measured", "uncertainty, +-", title=title, header_style="bold")
@@ -102,17 +105,17 @@ def report_result(settings: CalibrationSettings, raw: Mapping[str, Any]) -> None
         table.add_row(*row)
     console = files.make_console()
     console.print(table)
-    notes = [f"disturbed: {note}" for note in raw["disturbed"]]
+    notes = [f"disturbed: {note}" for note in raw_results["disturbed"]]
     if FAILURE_KEY in measured.about:
         notes.append(f"missing: {measured.about[FAILURE_KEY]}")
     for note in (*notes, f"written: {settings.out}"):
         console.print(note, markup=False, soft_wrap=True)
 
 
-def format_calibration_rows(measured: Measured) -> Iterator[tuple[str, str, str]]:
+def format_calibration_rows(profile: ClusterProfile) -> Iterator[tuple[str, str, str]]:
     """Yield the rows of the calibration's table: quantity, measured value and uncertainty."""
-    cluster, work = measured.cluster, measured.work
-    uncertainty = {name: f"{value:.1%}" for name, value in measured.uncertainty.items()}
+    cluster, work = profile.cluster, profile.work
+    uncertainty = {name: f"{value:.1%}" for name, value in profile.uncertainty.items()}
     mean = cluster.distribution.mean
     yield "forward and backward", f"{_format_ms(mean)}, {cluster.distribution.kind}", uncertainty["compute"]
     if cluster.slow:
@@ -122,9 +125,9 @@ def format_calibration_rows(measured: Measured) -> Iterator[tuple[str, str, str]
     yield "forward, share of that", f"{work.forward_share:.2f}", ""
     yield "optimizer", _format_ms(work.local_seconds), ""
     yield "parameters", f"{work.parameter_bytes / 1e6:.2f} MB", ""
-    if measured.workers == 1:
+    if profile.workers == 1:
         yield "links", "one worker: none to measure", ""
-    elif len(set(measured.hosts)) == 1:
+    elif len(set(profile.hosts)) == 1:
         yield "links between hosts", "one host: none to measure", ""
     else:
         turns = ", half duplex" if cluster.half_duplex else ""
@@ -139,7 +142,7 @@ def format_calibration_rows(measured: Measured) -> Iterator[tuple[str, str, str]
             _format_link(cluster.inside, cluster.inside_latency),
             uncertainty["inside"],
         )
-    if measured.workers > 1:
+    if profile.workers > 1:
         yield "all-reduce, relative to its formula", f"{cluster.collective:.2f} times as long", ""
         yield "slowdown by a second exchange at once", f"{cluster.contention:.2f} times as long", ""
         if cluster.alone != 1:

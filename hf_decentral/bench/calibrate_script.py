@@ -18,7 +18,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.run.loop import UnmodifiedLoopPlugin
-from hf_decentral.trainer.trainers import Decentralized
+from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 
 
 class _MeasurementFinished(BaseException):
@@ -52,7 +52,7 @@ def _run_script_until_measured(argv: Sequence[str], out: Path) -> None:
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
-        patch.object(Decentralized, "_save_atomically", _skip_checkpoint_saving),
+        patch.object(DecentralizedTrainerMixin, "_save_atomically", _skip_checkpoint_saving),
         patch.object(UnmodifiedLoopPlugin, "_save_state", _skip_checkpoint_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_MeasurementFinished),

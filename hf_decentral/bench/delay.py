@@ -21,12 +21,12 @@ _FRAME_BYTES, _IDLE_SECONDS = 70_000, 0.1
 
 
 @contextmanager
-def open_delayed_link(first: str, second: str, seconds: float) -> Iterator[None]:
-    """Create two linked network devices for a ``with`` block; frames from ``first`` to ``second`` are delayed
+def open_delayed_link(source_device: str, target_device: str, seconds: float) -> Iterator[None]:
+    """Create two linked network devices for a ``with`` block; frames from ``source_device`` to ``target_device`` are delayed
     by ``seconds``.
     """
     stop = threading.Event()
-    with _open_tap_device(first) as near, _open_tap_device(second) as far:
+    with _open_tap_device(source_device) as near, _open_tap_device(target_device) as far:
         threads = [
             threading.Thread(target=_relay_frames, args=(*direction, stop), daemon=True)
             for direction in ((near, far, seconds), (far, near, 0.0))

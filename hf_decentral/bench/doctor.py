@@ -73,7 +73,7 @@ def check_libraries(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     yield _make_check_result("libraries", ", ".join(versions))
 
 
-def check_world(environment: Mapping[str, str]) -> Iterator[CheckResult]:
+def check_distributed_env(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     """Check that Accelerate sees as many processes as the launcher started."""
     import torch
     from accelerate import Accelerator
@@ -217,7 +217,9 @@ _EXCHANGE_TIMEOUT = 400  # seconds; enough for a busy machine that compiles
 _WORKERS = 4  # two hosts of two
 
 
-def check_exchange(environment: Mapping[str, str], compiled: bool = False) -> Iterator[CheckResult]:
+def check_worker_communication(
+    environment: Mapping[str, str], compiled: bool = False
+) -> Iterator[CheckResult]:
     """Check that gossip and quantized All-Reduce give the same average as a plain All-Reduce on this machine.
 
     The check runs on GPUs if there are two or more.
@@ -274,12 +276,12 @@ def _run_verification_processes(
 CHECKS: tuple[Callable[[Mapping[str, str]], Iterator[CheckResult]], ...] = (
     check_torch_build,
     check_libraries,
-    check_world,
+    check_distributed_env,
     check_loopback,
     check_host_name,
     check_shared_memory,
     check_settings,
-    check_exchange,
+    check_worker_communication,
 )
 
 
@@ -290,7 +292,11 @@ def run_checks(
     checks: list[CheckResult] = []
     for check in CHECKS:
         try:
-            checks += check_exchange(environment, compiled) if check is check_exchange else check(environment)
+            checks += (
+                check_worker_communication(environment, compiled)
+                if check is check_worker_communication
+                else check(environment)
+            )
         except Exception as error:  # one broken check must not hide the others
             cause = f"{type(error).__name__}: {error}"
             checks.append(

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.bench.namespaces import Namespaces
+from hf_decentral.bench.namespaces import NamespaceHosts
 from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.errors import LaunchError
 
@@ -55,7 +55,7 @@ class LoopbackHosts:
         return list(command)
 
 
-Hosts = Namespaces | LoopbackHosts
+Hosts = NamespaceHosts | LoopbackHosts
 """The kinds of hosts on which workers can be started."""
 
 
@@ -70,7 +70,7 @@ def run_cli_workers(settings: WorkloadSettings, argv: Sequence[str]) -> dict[str
             if settings.link == "none":
                 run_workers(LoopbackHosts(hosts), workers_per_host, command, more)
             else:
-                with Namespaces(settings.get_link_rates(hosts), settings.latency) as shaped:
+                with NamespaceHosts(settings.get_link_rates(hosts), settings.latency) as shaped:
                     run_workers(shaped, workers_per_host, command, more)
         except LaunchError:
             if not result.exists():
@@ -104,10 +104,10 @@ def run_workers(
                 host, local = divmod(rank, workers_per_host)
                 own = {"RANK": rank, "LOCAL_RANK": local, "GROUP_RANK": host, "NODE_RANK": host}
                 environment = {**shared, **{name: str(value) for name, value in own.items()}}
-                if isinstance(hosts, Namespaces):
-                    environment |= hosts.nccl_variables(host)
+                if isinstance(hosts, NamespaceHosts):
+                    environment |= hosts.get_nccl_variables(host)
                 workers.append(
-                    _start_worker(hosts.wrap_command(host, command), environment, log, shown=rank == 0)
+                    _start_worker(hosts.wrap_command(host, command), environment, log, show_output=rank == 0)
                 )
             failed = _wait_for_workers(workers)
         finally:
@@ -180,7 +180,7 @@ def _make_common_worker_environment(hosts: Hosts, workers: int, workers_per_host
 
 
 def _start_worker(
-    command: Sequence[str], environment: Mapping[str, str], log_path: Path, shown: bool
+    command: Sequence[str], environment: Mapping[str, str], log_path: Path, show_output: bool
 ) -> subprocess.Popen[bytes]:
     """Start a worker process in its own session.
 
@@ -191,8 +191,8 @@ def _start_worker(
             command,
             env=environment,
             stdin=subprocess.DEVNULL,
-            stdout=None if shown else subprocess.DEVNULL,
-            stderr=None if shown else stream,
+            stdout=None if show_output else subprocess.DEVNULL,
+            stderr=None if show_output else stream,
             start_new_session=True,
             preexec_fn=_make_parent_death_hook(),
         )

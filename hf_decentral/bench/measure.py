@@ -21,15 +21,15 @@ from tqdm import tqdm
 
 from hf_decentral.bench.models import (
     MEMORY_FACTOR,
-    TrainingRun,
+    BenchmarkTrainingRun,
     WorkerContext,
+    compute_increase_per_step,
     count_parameter_bytes,
-    counter_increase_per_step,
     init_worker_context,
 )
 from hf_decentral.bench.namespaces import read_host_sent_bytes
 from hf_decentral.bench.settings import BenchmarkSettings
-from hf_decentral.bench.variants import BUCKETS, Variant, parse_variants
+from hf_decentral.bench.variants import BUCKETS, BenchmarkVariant, parse_variants
 from hf_decentral.engine import Gossip
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError
@@ -129,7 +129,7 @@ def release_freed_memory() -> Iterator[None]:
         mallopt(_TRIM_THRESHOLD, 2 * _LARGE)
 
 
-class BlockSample(NamedTuple):
+class StepBlockTiming(NamedTuple):
     """One worker's mean step time, bytes sent and waiting time over a block of consecutive steps."""
 
     seconds: float
@@ -138,11 +138,11 @@ class BlockSample(NamedTuple):
 
 
 @dataclass
-class VariantResult:
+class VariantMeasurements:
     """One worker's timings and peak memory for one benchmarked training method."""
 
     held_bytes: int = 0  # peak memory in a step
-    samples: list[BlockSample] = field(default_factory=list)
+    samples: list[StepBlockTiming] = field(default_factory=list)
     notes: dict[str, Any] = field(default_factory=dict)  # such as the bucket size that was chosen
 
 
@@ -156,13 +156,13 @@ class BenchmarkRunner:
         self._sent = make_sent_bytes_counter(
             world.shaped, world.worker % world.workers_per_host, dist.get_backend()
         )
-        self._trainees: dict[str, TrainingRun] = {}
+        self._trainees: dict[str, BenchmarkTrainingRun] = {}
         hosts = world.workers // world.workers_per_host
-        named = parse_variants(settings.names, hosts, world.workers_per_host)
+        named = parse_variants(settings.variant_names, hosts, world.workers_per_host)
         self._variants = [variant for variant in named if self._can_train_variant(variant)]
-        self.results = {variant.name: VariantResult() for variant in self._variants}
+        self.results = {variant.name: VariantMeasurements() for variant in self._variants}
 
-    def _can_train_variant(self, variant: Variant) -> bool:
+    def _can_train_variant(self, variant: BenchmarkVariant) -> bool:
         """Return whether a training method works here, by running it on a tiny model. Collective.
 
         This also imports its modules before memory is measured.
@@ -170,7 +170,7 @@ class BenchmarkRunner:
         problem: LaunchError | None = None
         try:
             tiny = replace(self.settings, step_seconds=1e-6, parameter_bytes=5e4, shapes="uniform")
-            trainee = TrainingRun(variant, tiny, self.world)
+            trainee = BenchmarkTrainingRun(variant, tiny, self.world)
             for number in range(_FIRST_STEPS):
                 trainee.step(number)
             trainee.close()
@@ -189,15 +189,15 @@ class BenchmarkRunner:
             self.left_out[variant.name] = str(problem)
         return problem is None
 
-    def tune_ddp_bucket(self) -> None:
+    def tune_ddp_bucket_size(self) -> None:
         """Find DDP's fastest bucket size, if the method ``ddp_tuned`` is being benchmarked. Collective."""
         for k, variant in enumerate(self._variants):
             if variant.name != "ddp_tuned":
                 continue
             seconds = {}
             for bucket in BUCKETS:
-                tried = TrainingRun(replace(variant, argument=bucket), self.settings, self.world)
-                own = self._time_step_block(tried, 0, fresh=True).seconds
+                tried = BenchmarkTrainingRun(replace(variant, argument=bucket), self.settings, self.world)
+                own = self._time_step_block(tried, 0, is_new_run=True).seconds
                 seconds[bucket] = max(self.world.gather(own))
                 tried.close()
                 del tried
@@ -223,7 +223,7 @@ class BenchmarkRunner:
             self.results[variant.name].samples.append(self._time_variant_block(variant, repetition))
             gc.collect()
 
-    def profile(self, folder: Path) -> None:
+    def profile_variants(self, folder: Path) -> None:
         """Profile a few more steps of each training method, and write worker 0's traces to ``folder``.
         Collective.
         """
@@ -238,10 +238,10 @@ class BenchmarkRunner:
         while self._trainees:
             self._trainees.popitem()[1].close()
 
-    def _measure_peak_memory(self, variant: Variant, keep_model: bool) -> int:
+    def _measure_peak_memory(self, variant: BenchmarkVariant, keep_model: bool) -> int:
         """Return a training method's peak memory in bytes, in one step after its warm-up."""
         peak = PeakMemoryTracker(self.world.device)
-        trainee = TrainingRun(variant, self.settings, self.world)
+        trainee = BenchmarkTrainingRun(variant, self.settings, self.world)
         for number in range(_FIRST_STEPS + 1):
             if number == _FIRST_STEPS:
                 peak.reset()
@@ -254,18 +254,20 @@ class BenchmarkRunner:
             trainee.close()
         return used
 
-    def _time_variant_block(self, variant: Variant, block_index: int) -> BlockSample:
+    def _time_variant_block(self, variant: BenchmarkVariant, block_index: int) -> StepBlockTiming:
         """Time one block of steps with a training method, building its model first unless it was kept in
         memory.
         """
         if variant.name in self._trainees:
-            return self._time_step_block(self._trainees[variant.name], block_index, fresh=False)
-        trainee = TrainingRun(variant, self.settings, self.world)
-        sample = self._time_step_block(trainee, block_index, fresh=True)
+            return self._time_step_block(self._trainees[variant.name], block_index, is_new_run=False)
+        trainee = BenchmarkTrainingRun(variant, self.settings, self.world)
+        sample = self._time_step_block(trainee, block_index, is_new_run=True)
         trainee.close()
         return sample
 
-    def _time_step_block(self, run: TrainingRun, block_index: int, fresh: bool) -> BlockSample:
+    def _time_step_block(
+        self, run: BenchmarkTrainingRun, block_index: int, is_new_run: bool
+    ) -> StepBlockTiming:
         """Time a block of training steps, and return the mean step time, bytes sent and waiting time.
 
         The mean of the bytes includes the warm-up steps, so that the counter is read only while no transfer
@@ -273,18 +275,18 @@ class BenchmarkRunner:
         """
         settings = self.settings
         first = block_index * (settings.warmup + settings.steps)
-        if fresh:
+        if is_new_run:
             for k in range(_FIRST_STEPS):
                 run.step(first + k)
         sent = self._count_sent_bytes(run)
         self.world.barrier()
         seconds, waited = run.time_steps(first, settings.warmup, settings.steps)
         after = self._count_sent_bytes(run)
-        return BlockSample(
-            seconds, counter_increase_per_step(sent, after, settings.warmup + settings.steps), waited
+        return StepBlockTiming(
+            seconds, compute_increase_per_step(sent, after, settings.warmup + settings.steps), waited
         )
 
-    def _count_sent_bytes(self, run: TrainingRun) -> float | None:
+    def _count_sent_bytes(self, run: BenchmarkTrainingRun) -> float | None:
         """Wait until all workers' transfers finish, and return the bytes this worker has sent. Collective."""
         run.loop.finish_transfers()
         self.world.barrier()
@@ -307,13 +309,13 @@ def run_benchmark(settings: BenchmarkSettings) -> dict[str, Any]:
         settings = replace(settings, step_seconds=1e-6, parameter_bytes=settings.memory_mb * 2**20)
     bench = BenchmarkRunner(settings, world)
     if not settings.memory:
-        bench.tune_ddp_bucket()
+        bench.tune_ddp_bucket_size()
     bench.measure_memory()
     if not settings.memory:
         for number in tqdm(range(settings.blocks), desc="blocks", disable=world.worker != 0 or None):
             bench.time_all_variants_once(number)
         if settings.profile is not None:
-            bench.profile(Path(settings.profile))
+            bench.profile_variants(Path(settings.profile))
     results = world.gather({name: (r.held_bytes, r.samples, r.notes) for name, r in bench.results.items()})
     bench.close()
     world.barrier()

@@ -18,7 +18,7 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.bench.settings import MODELS, WorkloadSettings
-from hf_decentral.bench.variants import PreparedTraining, Variant, VariantInputs
+from hf_decentral.bench.variants import BenchmarkVariant, VariantBuilderInputs, WrappedModelAndOptimizer
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import messages
 from hf_decentral.transport.stopwatch import read_clock
@@ -198,7 +198,7 @@ def get_slowdown_factor(settings: WorkloadSettings, worker: int, step: int) -> f
 
     It is the same for every training method and in every run.
     """
-    slow = settings.slow
+    slow = settings.slowdown_by_rank
     if slow and worker not in slow:
         return 1.0
     chance = settings.jitter or float(bool(slow))
@@ -266,10 +266,10 @@ def init_worker_context(settings: WorkloadSettings) -> WorkerContext:
     return WorkerContext(worker, workers, local, device, started and settings.link != "none", machine)
 
 
-class TrainingRun:
+class BenchmarkTrainingRun:
     """A new model and optimizer that train on random data with one of the benchmarked methods."""
 
-    def __init__(self, variant: Variant, settings: WorkloadSettings, world: WorkerContext) -> None:
+    def __init__(self, variant: BenchmarkVariant, settings: WorkloadSettings, world: WorkerContext) -> None:
         def make_optimizer(params: Any) -> torch.optim.Optimizer:
             if settings.memory:
                 return torch.optim.SGD(params, lr=0.0, foreach=True)
@@ -278,8 +278,8 @@ class TrainingRun:
         self._settings, self._world = settings, world
         self._model = build_model(settings).to(world.device)
         self._inputs = make_batch(settings, world.worker, world.device)
-        self.loop: PreparedTraining = variant.entry.make(
-            VariantInputs(
+        self.loop: WrappedModelAndOptimizer = variant.entry.make(
+            VariantBuilderInputs(
                 self._model,
                 make_optimizer,
                 variant.argument,
@@ -299,7 +299,7 @@ class TrainingRun:
             self.loop.optimizer.step()
             self.loop.optimizer.zero_grad()
 
-    def time_steps(self, first: int, warmup: int, count: int) -> tuple[float, float | None]:
+    def time_steps(self, first_step: int, warmup: int, count: int) -> tuple[float, float | None]:
         """Time ``count`` steps after ``warmup`` steps; return the mean step time and waiting time.
 
         No barrier follows the warm-up, so communication overlaps with the next step as in a long run. The
@@ -308,13 +308,13 @@ class TrainingRun:
         The mean is used instead of the median because occasional retransmissions add to real training time
         too.
         """
-        for number in range(first, first + warmup):
+        for number in range(first_step, first_step + warmup):
             self.step(number)
         began, waited = read_clock(self._world.device), self._waited_seconds
-        for number in range(first + warmup, first + warmup + count):
+        for number in range(first_step + warmup, first_step + warmup + count):
             self.step(number)
         seconds = read_clock(self._world.device) - began
-        return seconds / count, counter_increase_per_step(waited, self._waited_seconds, count)
+        return seconds / count, compute_increase_per_step(waited, self._waited_seconds, count)
 
     def close(self) -> None:
         """Finish pending transfers, then free this run's threads and process groups. Collective."""
@@ -327,7 +327,7 @@ class TrainingRun:
         return None if self.loop.handle is None else self.loop.handle.waited_seconds
 
 
-def counter_increase_per_step(before: float | None, after: float | None, steps: int) -> float | None:
+def compute_increase_per_step(before: float | None, after: float | None, steps: int) -> float | None:
     """Return a counter's mean increase per step between two readings, or None if a reading is missing.
 
     A decrease gives 0; the count of sent bytes drops when a socket closes.

@@ -33,7 +33,7 @@ _MAX_QUEUE_TIME = "200ms"  # a token bucket drops frames that would wait longer
 _NETEM_QUEUE_FRAMES = "1000000"  # a queue of delayed frames must not drop any
 
 
-class Namespaces:
+class NamespaceHosts:
     """Hosts emulated by network namespaces with rate-limited links, for the duration of a ``with`` block.
 
     Args:
@@ -61,7 +61,7 @@ class Namespaces:
         """The variables with which workers find each other; a new namespace has all ports free."""
         return {"MASTER_ADDR": self.address(0), "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": DEVICE}
 
-    def nccl_variables(self, host: int) -> dict[str, str]:
+    def get_nccl_variables(self, host: int) -> dict[str, str]:
         """Return environment variables that force NCCL onto the rate-limited links, off shared memory, NVLink
         and InfiniBand.
         """
@@ -73,7 +73,7 @@ class Namespaces:
             "NCCL_MNNVL_ENABLE": "0",
         }
 
-    def __enter__(self) -> Namespaces:
+    def __enter__(self) -> NamespaceHosts:
         try:
             self._prepare_for_namespaces()
             self._run_in_bridge_namespace("ip", "link", "add", f"{self._name}b", "type", "bridge")
@@ -160,7 +160,7 @@ class Namespaces:
         )
 
 
-class UserNamespaces(Namespaces):
+class RootlessNamespaceHosts(NamespaceHosts):
     """Emulated hosts without root, on kernels that allow unprivileged user namespaces.
 
     Each namespace is held by an idle process that ends with this one, so nothing can be left behind.

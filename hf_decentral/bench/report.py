@@ -22,21 +22,23 @@ WIRE_OVER_PAYLOAD = 1514 / 1448
 Case = dict[str, Any]
 
 
-def report_result(settings: BenchmarkSettings, raw: Mapping[str, Any]) -> None:
+def report_result(settings: BenchmarkSettings, raw_results: Mapping[str, Any]) -> None:
     """Print the benchmark's result, and write its JSON file and plot if requested."""
-    hosts = -(-raw["workers"] // raw["workers_per_host"])
+    hosts = -(-raw_results["workers"] // raw_results["workers_per_host"])
     emulated = f"{1e3 * settings.step_seconds:g} ms emulated"
     if settings.shapes != "uniform":
         emulated += f" with {settings.shapes} shapes of {settings.model}"
     link = settings.link + (f", {1e3 * settings.latency:g} ms latency" if settings.latency else "")
     result = {
-        "what": f"{hosts} hosts × {raw['workers_per_host']}, {link}, "
+        "what": f"{hosts} hosts × {raw_results['workers_per_host']}, {link}, "
         f"{emulated if settings.step_seconds else settings.model}, "
-        f"{raw['parameter_bytes'] / 1e6:.1f} MB of parameters, {raw['device']}",
-        "cases": summarize_memory(raw)
+        f"{raw_results['parameter_bytes'] / 1e6:.1f} MB of parameters, {raw_results['device']}",
+        "cases": summarize_memory(raw_results)
         if settings.memory
-        else summarize_variants(raw, settings.get_link_rates(hosts)),
-        **{name: raw[name] for name in ("left_out", "workers", "workers_per_host", "parameter_bytes")},
+        else summarize_variants(raw_results, settings.get_link_rates(hosts)),
+        **{
+            name: raw_results[name] for name in ("left_out", "workers", "workers_per_host", "parameter_bytes")
+        },
         "settings": asdict(settings),
     }
     print_result(result)
@@ -46,23 +48,23 @@ def report_result(settings: BenchmarkSettings, raw: Mapping[str, Any]) -> None:
         plot_result(Path(settings.png), result)
 
 
-def summarize_variants(raw: Mapping[str, Any], rates: Sequence[str]) -> list[Case]:
+def summarize_variants(raw_results: Mapping[str, Any], rates: Sequence[str]) -> list[Case]:
     """Return each benchmarked method's step time, traffic and memory, as a dict with the keys of
     docs/benchmark.md.
 
     Values that could not be measured are None.
 
     Args:
-        raw: the result of :func:`hf_decentral.bench.measure.run_benchmark` on worker 0.
+        raw_results: the result of :func:`hf_decentral.bench.measure.run_benchmark` on worker 0.
         rates: each host's link rate, for the lower bound on the step time; ``"none"`` if unlimited.
     """
-    blocks = {name: _VariantTimingsPerBlock(raw, name, rates) for name in raw["results"][0]}
+    blocks = {name: _VariantTimingsPerBlock(raw_results, name, rates) for name in raw_results["results"][0]}
     return [
         {
             "variant": name,
             **_summarize_variant_timings(blocks[name], blocks["none"], blocks.get("ddp")),
-            "extra_memory_bytes": _compute_extra_memory_bytes(raw, name),
-            **raw["results"][0][name][2],
+            "extra_memory_bytes": _compute_extra_memory_bytes(raw_results, name),
+            **raw_results["results"][0][name][2],
         }
         for name in blocks
     ]
@@ -94,7 +96,7 @@ def _median(values: NDArray[np.float64]) -> float:
     return float(np.median(values))
 
 
-def summarize_memory(raw: Mapping[str, Any]) -> list[Case]:
+def summarize_memory(raw_results: Mapping[str, Any]) -> list[Case]:
     """Return each benchmarked method's peak memory above that of training without communication.
 
     The result's key ``memory_above_local`` gives this extra memory as a multiple of the parameters' size.
@@ -102,10 +104,11 @@ def summarize_memory(raw: Mapping[str, Any]) -> list[Case]:
     return [
         {
             "variant": name,
-            "extra_memory_bytes": _compute_extra_memory_bytes(raw, name),
-            "memory_above_local": _compute_extra_memory_bytes(raw, name) / raw["parameter_bytes"],
+            "extra_memory_bytes": _compute_extra_memory_bytes(raw_results, name),
+            "memory_above_local": _compute_extra_memory_bytes(raw_results, name)
+            / raw_results["parameter_bytes"],
         }
-        for name in raw["results"][0]
+        for name in raw_results["results"][0]
         if name != "none"
     ]
 
@@ -134,11 +137,11 @@ class _VariantTimingsPerBlock:
             self.wire_seconds = framing * max(8 * own / rate for own, rate in zip(hosts, bits, strict=True))
 
 
-def _compute_extra_memory_bytes(raw: Mapping[str, Any], name: str) -> int:
+def _compute_extra_memory_bytes(raw_results: Mapping[str, Any], name: str) -> int:
     """Return a method's peak memory above that of training without communication, on the worker where it is
     largest.
     """
-    return max(int(own[name][0]) - int(own["none"][0]) for own in raw["results"])
+    return max(int(own[name][0]) - int(own["none"][0]) for own in raw_results["results"])
 
 
 COLUMNS = (

@@ -9,10 +9,10 @@ from hf_decentral.bench.namespaces import MAX_HOSTS
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
-from hf_decentral.names import NameTable, split_outside_parentheses
+from hf_decentral.names import NameRegistry, split_outside_parentheses
 from hf_decentral.timing.units import bits_per_second
 
-MODELS: NameTable[tuple[int, ...]] = NameTable(
+MODELS: NameRegistry[tuple[int, ...]] = NameRegistry(
     "model",
     {
         "gpt2-nano": (1, 32, 1, 2048, 1),
@@ -93,7 +93,7 @@ class WorkloadSettings:
                 expected = f"{low:g} or more" if high == math.inf else f"a number from {low:g} to {high:g}"
                 flag = f"--{name.replace('_', '-')}"
                 raise out_of_range(flag, value, expected, "choose one of those")
-        for flag, given in (("--jitter", self.jitter > 0), ("--slow-worker", bool(self.slow))):
+        for flag, given in (("--jitter", self.jitter > 0), ("--slow-worker", bool(self.slowdown_by_rank))):
             if given and not self.step_seconds:
                 raise SettingsError(
                     f"{flag} was given without --step-seconds",
@@ -124,7 +124,7 @@ class WorkloadSettings:
         return self.hosts or 4, self.workers_per_host or 1
 
     @property
-    def slow(self) -> dict[int, float]:
+    def slowdown_by_rank(self) -> dict[int, float]:
         """The emulated stragglers from ``--slow-worker``, as a mapping from rank to slowdown factor."""
         factors = {}
         for given in split_outside_parentheses(self.slow_worker or ""):
@@ -201,7 +201,7 @@ class BenchmarkSettings(WorkloadSettings):
     )
 
     @property
-    def names(self) -> list[str]:
+    def variant_names(self) -> list[str]:
         """The training methods to benchmark, without duplicates; the first is ``none``, which does not
         communicate.
         """

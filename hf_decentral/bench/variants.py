@@ -46,7 +46,7 @@ BUCKETS = (DEFAULT_BUCKET, "1mb", "4mb", "10mb")
 
 
 @dataclass
-class PreparedTraining:
+class WrappedModelAndOptimizer:
     """A model and optimizer, wrapped for one benchmarked training method and ready to step."""
 
     module: nn.Module  # the model, or its wrapper, to call for the forward pass
@@ -57,7 +57,7 @@ class PreparedTraining:
 
 
 @dataclass(frozen=True)
-class VariantInputs:
+class VariantBuilderInputs:
     """The model, optimizer factory and worker counts from which a benchmarked training method is built."""
 
     model: nn.Module
@@ -79,21 +79,21 @@ class VariantInputs:
         return DistributedDataParallel(self.model, bucket_cap_mb=size)
 
 
-def _build_ddp(inputs: VariantInputs) -> PreparedTraining:
-    return PreparedTraining(inputs.wrap_in_ddp(inputs.argument), inputs.build_optimizer())
+def _build_ddp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
+    return WrappedModelAndOptimizer(inputs.wrap_in_ddp(inputs.argument), inputs.build_optimizer())
 
 
-def _build_half_precision_ddp(name: str, inputs: VariantInputs) -> PreparedTraining:
+def _build_half_precision_ddp(name: str, inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Wrap the model in DDP with torch's fp16 or bf16 gradient compression hook, for benchmarking."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
     hook, wrapped = getattr(default_hooks, name), inputs.wrap_in_ddp(inputs.argument or "1mb")
     # The lambda hides the hook's name: DDP refuses the bf16 hook without NCCL, though gloo supports it.
     wrapped.register_comm_hook(None, lambda state, bucket: hook(state, bucket))
-    return PreparedTraining(wrapped, inputs.build_optimizer())
+    return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
 
 
-def _build_quantized_ddp(fmt: str, inputs: VariantInputs) -> PreparedTraining:
+def _build_quantized_ddp(fmt: str, inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Wrap the model in DDP with the quantized All-Reduce, or in plain DDP on a single host."""
     from torch.nn.parallel import DistributedDataParallel
 
@@ -102,13 +102,13 @@ def _build_quantized_ddp(fmt: str, inputs: VariantInputs) -> PreparedTraining:
     wrapped = DistributedDataParallel(inputs.model, bucket_cap_mb=suggest_bucket_mb(inputs.model))
     hosts = [worker // inputs.workers_per_host for worker in range(inputs.workers)]
     if len(set(hosts)) == 1:
-        return PreparedTraining(wrapped, inputs.build_optimizer())
+        return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
     handler = QuantizedAllReduce(fmt, hosts)
     handler.attach(wrapped)
-    return PreparedTraining(wrapped, inputs.build_optimizer(), handle=handler, close=handler.close)
+    return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer(), handle=handler, close=handler.close)
 
 
-def _build_powersgd(inputs: VariantInputs) -> PreparedTraining:
+def _build_powersgd(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Wrap the model in DDP with PowerSGD gradient compression (Vogels et al. 2019, arXiv 1905.13727).
 
     The rank of the approximation comes from the variant's name, and is 1 by default.
@@ -120,7 +120,7 @@ def _build_powersgd(inputs: VariantInputs) -> PreparedTraining:
     # Its first steps are an ordinary All-Reduce; 2 is the fewest that it takes.
     state = powerSGD_hook.PowerSGDState(None, int(inputs.argument or 1), start_powerSGD_iter=2)
     wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-    return PreparedTraining(wrapped, inputs.build_optimizer())
+    return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
 
 
 @cache
@@ -131,7 +131,7 @@ def _get_host_process_group(workers_per_host: int) -> Any:
     return dist.new_subgroups(workers_per_host)[0]  # type: ignore[no-untyped-call]
 
 
-def _build_post_local_sgd(inputs: VariantInputs) -> PreparedTraining:
+def _build_post_local_sgd(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Set up torch's post-local SGD (Lin et al. 2020, arXiv 1808.07217), active from the first step.
 
     Gradients are averaged inside a host in every step. Parameters are averaged over all workers in every 4th
@@ -145,10 +145,10 @@ def _build_post_local_sgd(inputs: VariantInputs) -> PreparedTraining:
     state = hook.PostLocalSGDState(None, group, 0)  # type: ignore[no-untyped-call]
     wrapped.register_comm_hook(state, hook.post_localSGD_hook)
     averager = PeriodicModelAverager(int(inputs.argument or 4), warmup_steps=0)
-    return PreparedTraining(wrapped, PostLocalSGDOptimizer(inputs.build_optimizer(), averager))
+    return WrappedModelAndOptimizer(wrapped, PostLocalSGDOptimizer(inputs.build_optimizer(), averager))
 
 
-def _build_decent_dp(inputs: VariantInputs) -> PreparedTraining:
+def _build_decent_dp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Wrap the model in Decent-DP, a gossip library that the benchmark compares against.
 
     It runs the optimizer during backward (From Promise to Practice, arXiv 2410.11998).
@@ -169,7 +169,7 @@ def _build_decent_dp(inputs: VariantInputs) -> PreparedTraining:
         topology=DECENT_TOPOLOGIES[inputs.argument],
         _local_world_size=inputs.workers_per_host,
     )
-    return PreparedTraining(
+    return WrappedModelAndOptimizer(
         wrapped, None, lambda: [work.wait() for work in wrapped._comm_ops if work is not None]
     )
 
@@ -182,7 +182,7 @@ def _get_device_mesh(device: str, hosts: int, workers_per_host: int) -> DeviceMe
     return init_device_mesh(device, (hosts, workers_per_host), mesh_dim_names=("replicate", "shard"))
 
 
-def _apply_fsdp(inputs: VariantInputs, replicated: bool) -> DeviceMesh:
+def _apply_fsdp(inputs: VariantBuilderInputs, replicated: bool) -> DeviceMesh:
     """Shard each layer inside its host with FSDP2; if ``replicated``, also average gradients across hosts."""
     from torch import nn
     from torch.distributed.fsdp import fully_shard
@@ -195,13 +195,13 @@ def _apply_fsdp(inputs: VariantInputs, replicated: bool) -> DeviceMesh:
     return mesh
 
 
-def _build_hsdp(inputs: VariantInputs) -> PreparedTraining:
+def _build_hsdp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Build hybrid-sharded FSDP2: shards inside a host, and an All-Reduce of gradients between hosts."""
     _apply_fsdp(inputs, replicated=True)
-    return PreparedTraining(inputs.model, inputs.build_optimizer())
+    return WrappedModelAndOptimizer(inputs.model, inputs.build_optimizer())
 
 
-def _build_gossip_training(inputs: VariantInputs) -> PreparedTraining:
+def _build_gossip_training(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Set up a model and optimizer for benchmarking gossip training.
 
     The variant's name, such as ``"aer+int4"``, gives the topology, the averaging method and any options.
@@ -224,41 +224,43 @@ def _build_gossip_training(inputs: VariantInputs) -> PreparedTraining:
         handle.remove()
         handle.transport.release()
 
-    return PreparedTraining(inputs.model, optimizer, handle.finish, handle, close)
+    return WrappedModelAndOptimizer(inputs.model, optimizer, handle.finish, handle, close)
 
 
 @dataclass(frozen=True)
-class VariantSpec:
+class VariantRegistryEntry:
     """An entry in the benchmark's table of training methods: its builder function and the option it accepts,
     such as a bucket size.
     """
 
-    make: Callable[[VariantInputs], PreparedTraining]
+    make: Callable[[VariantBuilderInputs], WrappedModelAndOptimizer]
     argument: str = ""  # regular expression for the text after the colon
     expected: str = "no argument"  # its description, for error messages
 
 
 _SIZE = r"\d+(\.\d+)?mb"
 
-TABLE: dict[str, VariantSpec] = {
-    "none": VariantSpec(lambda setup: PreparedTraining(setup.model, setup.build_optimizer())),
-    "ddp": VariantSpec(_build_ddp, _SIZE, "the size of a bucket in MiB, such as ddp:4mb"),
-    "ddp_tuned": VariantSpec(_build_ddp),
+TABLE: dict[str, VariantRegistryEntry] = {
+    "none": VariantRegistryEntry(
+        lambda setup: WrappedModelAndOptimizer(setup.model, setup.build_optimizer())
+    ),
+    "ddp": VariantRegistryEntry(_build_ddp, _SIZE, "the size of a bucket in MiB, such as ddp:4mb"),
+    "ddp_tuned": VariantRegistryEntry(_build_ddp),
     **{
-        f"ddp_{half}": VariantSpec(
+        f"ddp_{half}": VariantRegistryEntry(
             partial(_build_half_precision_ddp, f"{half}_compress_hook"),
             _SIZE,
             f"the size of a bucket in MiB, such as ddp_{half}:4mb",
         )
         for half in ("fp16", "bf16")
     },
-    **{f"allreduce+{fmt}": VariantSpec(partial(_build_quantized_ddp, fmt)) for fmt in QUANTIZED},
-    "hsdp": VariantSpec(_build_hsdp),
-    "ddp_powersgd": VariantSpec(_build_powersgd, r"[1-9]\d*", "a rank, such as ddp_powersgd:4"),
-    "post_local_sgd": VariantSpec(
+    **{f"allreduce+{fmt}": VariantRegistryEntry(partial(_build_quantized_ddp, fmt)) for fmt in QUANTIZED},
+    "hsdp": VariantRegistryEntry(_build_hsdp),
+    "ddp_powersgd": VariantRegistryEntry(_build_powersgd, r"[1-9]\d*", "a rank, such as ddp_powersgd:4"),
+    "post_local_sgd": VariantRegistryEntry(
         _build_post_local_sgd, r"[1-9]\d*", "the steps between two averages, such as post_local_sgd:4"
     ),
-    "decent_dp": VariantSpec(
+    "decent_dp": VariantRegistryEntry(
         _build_decent_dp,
         "|".join(DECENT_TOPOLOGIES),
         f"a topology that it knows: {', '.join(DECENT_TOPOLOGIES)}",
@@ -267,11 +269,11 @@ TABLE: dict[str, VariantSpec] = {
 
 
 @dataclass(frozen=True)
-class Variant:
+class BenchmarkVariant:
     """A training method to benchmark, parsed from a name such as ``"ddp:4mb"``."""
 
     name: str
-    entry: VariantSpec
+    entry: VariantRegistryEntry
     argument: str = ""  # the text after the colon; for gossip, the whole name
 
     @property
@@ -282,7 +284,7 @@ class Variant:
         return self.entry.make is not _build_gossip_training
 
 
-def parse_variant(name: str) -> Variant:
+def parse_variant(name: str) -> BenchmarkVariant:
     """Parse the name of a training method to benchmark, such as ``"ddp:4mb"`` or ``"aer+int4"``."""
     family, colon, argument = name.partition(":")
     if family in TABLE:
@@ -290,14 +292,14 @@ def parse_variant(name: str) -> Variant:
         needed = colon or family == "decent_dp"
         if needed and not (entry.argument and re.fullmatch(entry.argument, argument)):
             raise _make_variant_argument_error(name, entry.expected)
-        return Variant(name, entry, argument)
+        return BenchmarkVariant(name, entry, argument)
     known = _split_gossip_variant_name(name)[0]
     if known not in topology.names() and "(" not in known:
         raise unknown_name("variant", known, [*TABLE, *topology.names()])
-    return Variant(name, VariantSpec(_build_gossip_training), name)
+    return BenchmarkVariant(name, VariantRegistryEntry(_build_gossip_training), name)
 
 
-def parse_variants(names: Sequence[str], hosts: int, workers_per_host: int = 1) -> list[Variant]:
+def parse_variants(names: Sequence[str], hosts: int, workers_per_host: int = 1) -> list[BenchmarkVariant]:
     """Parse the names of the methods to benchmark, and check that each topology supports these hosts and
     workers.
     """

@@ -63,12 +63,12 @@ def _assign_multi_worker_hosts(world: WorkerContext) -> tuple[int, ...]:
     )
 
 
-def _measure_gossip_error(averaging: str, world: WorkerContext, shared_hosts: bool = False) -> float:
+def _measure_gossip_error(averaging: str, world: WorkerContext, multi_worker_hosts: bool = False) -> float:
     """Return the relative error of one gossip round among all workers against the exact mean."""
     model = _build_model(world)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     topology, hosts = (
-        ("hierarchical", _assign_multi_worker_hosts(world)) if shared_hosts else ("complete", None)
+        ("hierarchical", _assign_multi_worker_hosts(world)) if multi_worker_hosts else ("complete", None)
     )
     handle = gossip(decentralize(optimizer, topology, averaging=averaging, hosts=hosts))
     for parameter in model.parameters():
@@ -82,7 +82,7 @@ def _measure_gossip_error(averaging: str, world: WorkerContext, shared_hosts: bo
 
 
 def _measure_all_reduce_error(
-    fmt: str, world: WorkerContext, shared_hosts: bool = False, compiled: bool = False
+    fmt: str, world: WorkerContext, multi_worker_hosts: bool = False, compiled: bool = False
 ) -> float | None:
     """Return the relative error of the quantized All-Reduce's gradients, summed over several steps.
 
@@ -91,7 +91,7 @@ def _measure_all_reduce_error(
     """
     model = _build_model(world)
     wrapped = DistributedDataParallel(model)
-    handler = QuantizedAllReduce(fmt, _assign_multi_worker_hosts(world) if shared_hosts else None)
+    handler = QuantizedAllReduce(fmt, _assign_multi_worker_hosts(world) if multi_worker_hosts else None)
     handler.attach(wrapped)
     if compiled and not all(world.gather(handler.compile())):
         handler.close()
@@ -147,13 +147,13 @@ Cases = dict[str, tuple[Callable[[WorkerContext], float | None], float]]
 CASES: Cases = {
     "gossip": (partial(_measure_gossip_error, "plain"), 1e-5),
     "gossip int8": (partial(_measure_gossip_error, "int8"), 0.1),
-    "gossip on shared hosts": (partial(_measure_gossip_error, "plain", shared_hosts=True), 1e-5),
+    "gossip on shared hosts": (partial(_measure_gossip_error, "plain", multi_worker_hosts=True), 1e-5),
     **{
         f"All-Reduce {name}": (partial(_measure_all_reduce_error, name), FORMATS[name].tolerance)
         for name in QUANTIZED
     },
     "int4 on shared hosts": (
-        partial(_measure_all_reduce_error, "int4", shared_hosts=True),
+        partial(_measure_all_reduce_error, "int4", multi_worker_hosts=True),
         FORMATS["int4"].tolerance,
     ),
     "int8 under FSDP2 in bf16": (_measure_fsdp_error, 0.05),
@@ -164,7 +164,7 @@ COMPILED: Cases = {
 }
 
 
-def verify(world: WorkerContext, cases: Cases = CASES) -> tuple[bool, str]:
+def run_accuracy_checks(world: WorkerContext, cases: Cases = CASES) -> tuple[bool, str]:
     """Run the accuracy checks ``cases`` on all workers; return whether all pass, and a one-line report.
     Collective.
     """
@@ -187,7 +187,7 @@ def main() -> None:
     asked = parser.parse_args().compile
     world = init_worker_context(WorkloadSettings())
     compiles = asked or world.device.type == "cuda"
-    passed, report = verify(world, CASES | COMPILED if compiles else CASES)
+    passed, report = run_accuracy_checks(world, CASES | COMPILED if compiles else CASES)
     report += "" if compiles else "; --compile also checks the compiled quantizer"
     dist.destroy_process_group()
     if not passed:

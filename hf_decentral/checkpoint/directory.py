@@ -66,7 +66,7 @@ class CheckpointDir:
     def find_latest(self, *others: CheckpointDir) -> Path | None:
         """Return the latest complete checkpoint in this directory or ``others``; this one wins a tie.
 
-        A checkpoint that an interrupted save left under its backup name counts too; see :meth:`recover`.
+        A checkpoint that an interrupted save left under its backup name counts too; see :meth:`restore_backups`.
         """
         found = {n: path for each in (*others, self) for n, path in each.list_complete().items()}
         found |= {self.parse_number(path) or 0: path for path, _ in self._list_backed_up_checkpoints()}
@@ -81,16 +81,16 @@ class CheckpointDir:
         found = [(self.folder / match[1], match[2] == "former") for match in matches]
         return sorted(entry for entry in found if self.parse_number(entry[0]) is not None)
 
-    def recover(self, rank: int, gather: Gather, only: str | None = None) -> None:
+    def restore_backups(self, rank: int, gather: Gather, folder_name: str | None = None) -> None:
         """Restore the checkpoints that a killed process was overwriting, from their backups. Collective.
 
         If the interrupted save had completed on every disk, the new checkpoint is kept instead. Pass a folder
-        name as ``only`` to recover just that checkpoint.
+        name as ``folder_name`` to recover just that checkpoint.
         """
         own = [
             (path.name, in_place)
             for path, in_place in self._list_backed_up_checkpoints()
-            if only in (None, path.name)
+            if folder_name in (None, path.name)
         ]
         for name, in_place in sorted(set().union(*gather(own))):
             target = self.folder / name

@@ -41,13 +41,13 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
-class UnusableCheckpoint(Exception):
+class UnusableCheckpointError(Exception):
     """One rank cannot load a checkpoint. Its text becomes part of the CheckpointError on all ranks."""
 
 
-def make_mismatch_error(what: str, saved: str, expected: str) -> UnusableCheckpoint:
+def make_mismatch_error(what: str, saved: str, expected: str) -> UnusableCheckpointError:
     """Return the error for a checkpoint that comes from a different run."""
-    return UnusableCheckpoint(f"it comes from another run: {what} was {saved}, here it is {expected}")
+    return UnusableCheckpointError(f"it comes from another run: {what} was {saved}, here it is {expected}")
 
 
 def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple[str, str, str]) -> T:
@@ -66,7 +66,7 @@ def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple
         text = " ".join(str(error).split())
         problem = (
             text
-            if isinstance(error, UnusableCheckpoint)
+            if isinstance(error, UnusableCheckpointError)
             else f"{type(error).__name__}: {text}".removesuffix(": ")
         )
         cause = error
@@ -275,29 +275,33 @@ def compute_checksum(path: Path) -> int:
     return value
 
 
-def verify_files(folder: Path, own: Collection[str], first: bool) -> None:
+def verify_files(folder: Path, rank_files: Collection[str], is_local_main: bool) -> None:
     """Check the size and CRC-32 of the checkpoint files that this rank needs.
 
     Args:
-        own: the names of this rank's own files. Files that all ranks share are checked too.
-        first: True on the first rank of each host. The others check only the shared files' sizes.
+        rank_files: the names of this rank's own files. Files that all ranks share are checked too.
+        is_local_main: True on the first rank of each host. The others check only the shared files' sizes.
 
     Raises:
-        UnusableCheckpoint: a file is missing or damaged.
+        UnusableCheckpointError: a file is missing or damaged.
     """
     manifest = read_manifest(folder)
     if not manifest:
-        raise UnusableCheckpoint(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
+        raise UnusableCheckpointError(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
     sums = manifest.get("crc32", {})  # older checkpoints have no checksums
     for name, size in manifest.get("files", {}).items():
         path, common = folder / name, not name.startswith("decentral_")
         if not path.is_file():
-            if common or name in own:
-                raise UnusableCheckpoint(f"{name} is missing")
+            if common or name in rank_files:
+                raise UnusableCheckpointError(f"{name} is missing")
         elif path.stat().st_size != size:
-            raise UnusableCheckpoint(f"{name} has {path.stat().st_size} bytes, not {size}")
-        elif name in sums and (name in own or (common and first)) and compute_checksum(path) != sums[name]:
-            raise UnusableCheckpoint(f"{name} is damaged: its checksum differs from the manifest's")
+            raise UnusableCheckpointError(f"{name} has {path.stat().st_size} bytes, not {size}")
+        elif (
+            name in sums
+            and (name in rank_files or (common and is_local_main))
+            and compute_checksum(path) != sums[name]
+        ):
+            raise UnusableCheckpointError(f"{name} is damaged: its checksum differs from the manifest's")
 
 
 def has_manifest(folder: Path) -> bool:

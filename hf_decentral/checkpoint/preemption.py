@@ -21,7 +21,7 @@ from typing import Any, ClassVar, NoReturn
 import torch.distributed as dist
 from accelerate import Accelerator
 
-from hf_decentral.checkpoint.signals import DeferredSignals, shield_loader_workers_from_signals
+from hf_decentral.checkpoint.signals import DeferredSignalHandler, shield_loader_workers_from_signals
 from hf_decentral.engine import last_round, stopping
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
@@ -80,7 +80,7 @@ class StopSignalCoordinator:
         self._problem = "the launcher's store does not answer"
         self._missing: tuple[int, ...] = ()
         self._thread: threading.Thread | None = None
-        self.signals = DeferredSignals(override)
+        self.signals = DeferredSignalHandler(override)
         self.signals.received, StopSignalCoordinator._postponed = (
             self.signals.received or StopSignalCoordinator._postponed,
             0,
@@ -212,7 +212,7 @@ class LoopSignalHandler:
         self._active: StopSignalCoordinator | None = None
         shield_loader_workers_from_signals()  # they start before the first check
 
-    def check(self, save: str | os.PathLike[str] | Callable[[], object] | None) -> None:
+    def exit_if_preempted(self, save: str | os.PathLike[str] | Callable[[], object] | None) -> None:
         """Save a checkpoint and exit if a stop signal arrived; implements ``plugin.exit_if_preempted``."""
         accelerator = self._accelerator
         automatic = save is None and accelerator.project_configuration.automatic_checkpoint_naming

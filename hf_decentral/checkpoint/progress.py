@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 logger = logging.getLogger(__name__)
 
 
-class StepProgress:
+class CompletedStepCounter:
     """Counts the completed steps of a training loop, so that a checkpoint can resume at the next one.
 
     Attributes:
@@ -36,7 +36,7 @@ class StepProgress:
             logger.warning("The checkpoint holds no step, so the loop counts from 0; start= sets another.")
         return loaded
 
-    def count(self, steps: Iterable[int], optimizers: Iterable[Optimizer]) -> Iterator[int]:
+    def track_steps(self, steps: Iterable[int], optimizers: Iterable[Optimizer]) -> Iterator[int]:
         """Yield ``steps``, and record each as complete as soon as one of ``optimizers`` has stepped.
 
         A checkpoint that is saved later in the loop's body then resumes at the next step.

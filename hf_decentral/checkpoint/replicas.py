@@ -22,7 +22,7 @@ from hf_decentral.checkpoint.folder import (
     REPLICAS,
     WORKER,
     CheckpointWriter,
-    UnusableCheckpoint,
+    UnusableCheckpointError,
     compute_checksum,
     describe_load_failure,
     read_manifest,
@@ -74,16 +74,16 @@ def describe_shard_layout(model: nn.Module) -> State:
     return {"private": [name for name, t in tensors.items() if is_worker_local(t)], "cuts": cuts}
 
 
-def gather_checksums(saving: CheckpointWriter, handler: SyncHandler, process: int) -> dict[str, Any]:
+def gather_checksums(writer: CheckpointWriter, handler: SyncHandler, process: int) -> dict[str, Any]:
     """Gather the checksum of every worker's file, and return them as a manifest entry. Collective."""
     name, sums = WORKER.format(process), []
 
     def finish_files() -> None:
-        sums.append(compute_checksum(saving.path / name))
-        if saving.is_writer:
-            (saving.path / NO_MODEL_NOTE).write_text(_NOTE_TEXT, encoding="utf-8")
+        sums.append(compute_checksum(writer.path / name))
+        if writer.is_writer:
+            (writer.path / NO_MODEL_NOTE).write_text(_NOTE_TEXT, encoding="utf-8")
 
-    saving.run_on_all_ranks(finish_files)
+    writer.run_on_all_ranks(finish_files)
     return {REPLICAS: dict(handler.gather((name, sums[0])))}
 
 
@@ -133,7 +133,7 @@ def _read_verified_worker_state(folder: Path, manifest: dict[str, Any], process:
     """Return the saved state of one process, after verifying its checksum."""
     path = folder / WORKER.format(process)
     if compute_checksum(path) != manifest[REPLICAS][path.name]:
-        raise UnusableCheckpoint(f"{path.name} is damaged, or comes from another save")
+        raise UnusableCheckpointError(f"{path.name} is damaged, or comes from another save")
     return load_memory_mapped(path)
 
 

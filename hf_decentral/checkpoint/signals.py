@@ -33,7 +33,7 @@ def _has_default_handler(signum: int) -> bool:
     return signal.getsignal(signum) in (signal.SIG_DFL, signal.default_int_handler)
 
 
-class DeferredSignals:
+class DeferredSignalHandler:
     """A signal handler that records the first stop signal in ``received``; a second Ctrl-C exits at once.
 
     Signals that the script handles or ignores are left to it, unless they are listed in ``override``.

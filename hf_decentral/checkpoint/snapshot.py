@@ -58,24 +58,24 @@ def get_replica_state(accelerator: Accelerator) -> State:
     }
 
 
-def list_frozen_keys(model: nn.Module, diverged: Iterable[torch.Tensor] = ()) -> set[str]:
+def list_frozen_keys(model: nn.Module, local_tensors: Iterable[torch.Tensor] = ()) -> set[str]:
     """Return the ``state_dict()`` keys of frozen parameters, including their quantization state.
 
     Only those that are equal on all workers are listed. That excludes parameters marked as worker-local, and
-    the tensors passed in ``diverged``.
+    the tensors passed in ``local_tensors``.
     """
-    own = {id(tensor) for tensor in diverged}
+    own = {id(tensor) for tensor in local_tensors}
     parameters = model.named_parameters(remove_duplicate=False)
     names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_worker_local(p))]
     exact, within = set(names), tuple(f"{name}." for name in names)
     return {name for name in model.state_dict() if name in exact or name.startswith(within)}
 
 
-def full_state_dict(model: nn.Module, wanted: bool, names: Collection[str] | None = None) -> State:
+def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[str] | None = None) -> State:
     """Return a model's ``state_dict()``, with shards gathered into full tensors on the CPU.
 
     For a sharded model, all processes that hold its shards must call this, and those that pass
-    ``wanted=False`` get an empty dict. ``names`` selects a subset of the keys.
+    ``is_receiver=False`` get an empty dict. ``names`` selects a subset of the keys.
     """
     state: State = model.state_dict()
     if names is not None:
@@ -86,11 +86,11 @@ def full_state_dict(model: nn.Module, wanted: bool, names: Collection[str] | Non
     tied: dict[tuple[int, torch.Size], torch.Tensor] = {}  # keyed by the address of the local shard
     for name, item in state.items():  # one at a time, since the full model may not fit on a device
         tensor = item.full_tensor() if is_dtensor(item) else item
-        if wanted and isinstance(tensor, torch.Tensor):
+        if is_receiver and isinstance(tensor, torch.Tensor):
             part = to_local(item)
             place = part.data_ptr() or id(item), item.shape
             whole[name] = tied.setdefault(place, tensor.cpu())
-        elif wanted:
+        elif is_receiver:
             whole[name] = tensor
     return whole
 

@@ -42,7 +42,7 @@ from hf_decentral.checkpoint.folder import (
     run_on_all_ranks,
     verify_files,
 )
-from hf_decentral.checkpoint.progress import StepProgress
+from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.engine.handler import SyncHandler, describe_workers
 from hf_decentral.engine.parameters import all_finite
@@ -57,7 +57,7 @@ logger = logging.getLogger(__name__)
 class CheckpointablePlugin(Protocol):
     """The attributes and methods of ``DecentralizedPlugin`` that saving and loading checkpoints need."""
 
-    progress: StepProgress
+    progress: CompletedStepCounter
 
     @property
     def accelerator(self) -> Accelerator:
@@ -152,10 +152,10 @@ def list_saved_ranks(folder: Path) -> list[int]:
 
 
 def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
-    """Raise UnusableCheckpoint if a file that this worker needs is missing or damaged."""
+    """Raise UnusableCheckpointError if a file that this worker needs is missing or damaged."""
     worker = choose_rank_to_load_from(plugin, folder)
     own = (WORKER.format(worker), _CUSTOM.format(worker), RESIDUALS.format(worker))
-    verify_files(folder, own, first=plugin.accelerator.is_local_main_process)
+    verify_files(folder, own, is_local_main=plugin.accelerator.is_local_main_process)
 
 
 def warn_if_replicas_differ(plugin: CheckpointablePlugin, where: str) -> None:
@@ -316,7 +316,7 @@ def _write_checkpoint_files(
 
 def _run_save_hooks(accelerator: Accelerator, folder: Path, is_writer: bool) -> list[State]:
     """Run Accelerate's save hooks, and return the weights that remain to be written."""
-    weights = [snapshot.full_state_dict(model, is_writer) for model in snapshot.get_models(accelerator)]
+    weights = [snapshot.get_full_state_dict(model, is_writer) for model in snapshot.get_models(accelerator)]
     folder.mkdir(exist_ok=True)
     for hook in accelerator._save_model_state_pre_hook.values():
         hook(accelerator._models, weights, str(folder))  # as in Accelerate, a hook may remove weights
@@ -388,7 +388,7 @@ def load_state(
     accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
     if input_dir is None and project.automatic_checkpoint_naming:
         directory = _get_checkpoint_dir(plugin)
-        directory.recover(accelerator.process_index, plugin.handler.gather)
+        directory.restore_backups(accelerator.process_index, plugin.handler.gather)
         latest = directory.find_latest_on_all_ranks(
             plugin.handler.gather, lambda f: is_complete(f) or _is_accelerate_checkpoint(f)
         )

@@ -17,7 +17,7 @@ _JSON_FIELDS = ("summary", "source", "optimizer", "order", "averaging", "topolog
 
 
 @dataclass(frozen=True)
-class Algorithms:
+class AlgorithmsCommand:
     """List the published algorithms that can be used by name, with the components of each."""
 
     json: Path | None = option("Write the result to this JSON file.")

@@ -69,8 +69,8 @@ class _HelpWithoutMetavarMixin:
         return option
 
 
-def _with_help_mixin(kind: type[Any]) -> Any:
-    return type(kind.__name__, (_HelpWithoutMetavarMixin, kind), {})
+def _with_help_mixin(command_class: type[Any]) -> Any:
+    return type(command_class.__name__, (_HelpWithoutMetavarMixin, command_class), {})
 
 
 def add_command(app: typer.Typer, name: str, command: type[Any], **settings: Any) -> None:
@@ -99,8 +99,8 @@ def _normalize_flag(word: str) -> str:
     return _FORMER_FLAGS.get(word, word)
 
 
-def _print_version(asked: bool) -> None:
-    if asked:
+def _print_version(requested: bool) -> None:
+    if requested:
         console.out(
             "\n".join(f"{name} {version}" for name, version in find_versions().items()), highlight=False
         )
@@ -137,7 +137,7 @@ def build_app(requested: str = "") -> typer.Typer:
         if hasattr(module, "register_command"):  # it has subcommands, or a parser of its own
             module.register_command(app)
         else:
-            add_command(app, verb, getattr(module, verb.capitalize()))
+            add_command(app, verb, getattr(module, f"{verb.capitalize()}Command"))
     panels = {verb: title for title, verbs in _HELP_PANELS.items() for verb in verbs}
     for command in app.registered_commands:
         command.rich_help_panel = panels[str(command.name)]

@@ -29,7 +29,7 @@ class SpaceSeparatedListCommand(TyperCommand):
 
 
 @dataclass
-class Bench(BenchmarkSettings):
+class BenchCommand(BenchmarkSettings):
     """Measure step times and compare them with DDP, on slow links, on loopback, or in a launched run.
 
     Reports step time, bytes sent, wait time and memory. All methods share one run, in alternating blocks.
@@ -47,4 +47,4 @@ class Bench(BenchmarkSettings):
 
 def register_command(app: typer.Typer) -> None:
     """Add the ``bench`` subcommand to ``app``, with a parser that accepts space-separated lists."""
-    add_command(app, "bench", Bench, cls=SpaceSeparatedListCommand)
+    add_command(app, "bench", BenchCommand, cls=SpaceSeparatedListCommand)

@@ -17,7 +17,7 @@ from hf_decentral.errors import LaunchError, SettingsError
 
 
 @dataclass
-class Calibrate(CalibrationSettings):
+class CalibrateCommand(CalibrationSettings):
     """Measure a cluster's links and the compute times of a model on it, and write them for plan.
 
     Under accelerate launch or torchrun the workers of that run are measured; without a launcher they are
@@ -70,4 +70,4 @@ class Calibrate(CalibrationSettings):
 
 def register_command(app: typer.Typer) -> None:
     """Add the ``calibrate`` subcommand to ``app``, with a parser that accepts space-separated lists."""
-    add_command(app, "calibrate", Calibrate, cls=SpaceSeparatedListCommand)
+    add_command(app, "calibrate", CalibrateCommand, cls=SpaceSeparatedListCommand)

@@ -16,7 +16,7 @@ DEFAULT_SECONDS = 50
 
 
 @dataclass(frozen=True)
-class Demo:
+class DemoCommand:
     """Train a small GPT-2 on a slow network with All-Reduce, DDP's bf16 hook, All-Reduce in 4 bits, and
     gossip (AccumAdam on aer). Each gets the same time: how low does its loss get?
 

@@ -31,7 +31,7 @@ def _build_table(checks: list[CheckResult]) -> Table:
 
 
 @dataclass(frozen=True)
-class Doctor:
+class DoctorCommand:
     """Check this machine for problems and suggest fixes; exit with code 1 if a run would fail."""
 
     config_file: Path | None = option("Launch file to check; default: Accelerate's default config.")

@@ -18,7 +18,7 @@ _SUGGESTED_COMMAND = (
 
 
 @dataclass(frozen=True)
-class Init:
+class InitCommand:
     """Copy the training scripts, recipes and launch files into a folder.
 
     Existing files that differ from the bundled ones are kept, unless --force is given.

@@ -9,7 +9,7 @@ import typer
 from hf_decentral.cli.app import add_command
 from hf_decentral.config.options import option
 from hf_decentral.launch.addresses import PORT
-from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, Options
+from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, LaunchOptions
 from hf_decentral.launch.settings import parse_assignments
 
 _FIRST_MACHINE_PANEL = {"rich_help_panel": "On the first machine"}
@@ -18,7 +18,7 @@ _ANY_MACHINE_PANEL = {"rich_help_panel": "On any machine"}
 
 
 @dataclass(frozen=True)
-class Launch:
+class LaunchCommand:
     """Train a script on several machines, with one command on each.
 
     Start with `hf-decentral launch --machines 2 train.py ARGS`, which prints the command for the others. The
@@ -105,9 +105,9 @@ class Launch:
         flags["settings"] = parse_assignments(flags.pop("set") or ()) | {n: v for n, v in named.items() if v}
         for name in ("ssh", "allow_different"):
             flags[name] = flags[name].split(",") if flags[name] else []
-        raise typer.Exit(launch(Options(**flags)))
+        raise typer.Exit(launch(LaunchOptions(**flags)))
 
 
 def register_command(app: typer.Typer) -> None:
     """Register ``launch``; flags after the script's name belong to the script."""
-    add_command(app, "launch", Launch, context_settings={"allow_interspersed_args": False})
+    add_command(app, "launch", LaunchCommand, context_settings={"allow_interspersed_args": False})

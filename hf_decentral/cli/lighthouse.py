@@ -8,14 +8,14 @@ from pathlib import Path
 
 from hf_decentral.cli.app import console, errors
 from hf_decentral.config.options import option
-from hf_decentral.elastic.lighthouse import serve
+from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import out_of_range
 from hf_decentral.files import write_json
 from hf_decentral.network import LIGHTHOUSE_PORT
 
 
 @dataclass(frozen=True)
-class Lighthouse:
+class LighthouseCommand:
     """Run the coordinator that lets training survive lost hosts.
 
     It serves one run, keeps nothing on disk, and can be restarted at any time. It has no authentication or
@@ -34,7 +34,7 @@ class Lighthouse:
             raise out_of_range(
                 "--heartbeat-timeout", self.heartbeat_timeout, "0.5 to 3600 seconds", "leave it out"
             )
-        with serve(self.bind, self.heartbeat_timeout) as address:
+        with serve_lighthouse(self.bind, self.heartbeat_timeout) as address:
             if not address.startswith(("127.", "[::1]", "localhost:")):
                 errors.out(
                     "Anyone who reaches this address can join the run, and read and replace its weights."

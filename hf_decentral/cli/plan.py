@@ -23,14 +23,14 @@ from hf_decentral.timing.plan_settings import PlanSettings
 from hf_decentral.timing.units import format_number
 
 if TYPE_CHECKING:
-    from hf_decentral.timing.planning import Plan as PlanResult
+    from hf_decentral.timing.planning import PlannerResult as PlanResult
     from hf_decentral.timing.predict import Prediction
 
 WIDTH = 80  # characters per line
 
 
 @dataclass(frozen=True)
-class Plan(PlanSettings):
+class PlanCommand(PlanSettings):
     """Predict when All-Reduce and decentralized configurations reach the same loss, and recommend one.
 
     For a cluster that you have measured (`hf-decentral calibrate`):

@@ -11,7 +11,7 @@ from hf_decentral.files import make_console, write_json
 
 
 @dataclass(frozen=True)
-class Report:
+class ReportCommand:
     """Compare finished GPT-2 or translation runs with the first one: quality, time and bytes."""
 
     folders: list[Path] = option(
@@ -23,7 +23,7 @@ class Report:
     def run(self) -> None:
         """Read the finished runs' results, and print them side by side."""
         comparison = load_comparison(self.folders)
-        comparison.show(make_console())
+        comparison.print_tables(make_console())
         write_json(self.json, comparison.as_dict())
         if self.png is not None:
             comparison.plot(self.png)

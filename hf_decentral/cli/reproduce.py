@@ -10,7 +10,7 @@ from hf_decentral.files import make_console
 
 
 @dataclass(frozen=True)
-class Reproduce(ReproduceSettings):
+class ReproduceCommand(ReproduceSettings):
     """Train All-Reduce and its alternatives on one task, and compare them with each other and with the paper.
 
     Repeat the command to continue after an interruption: finished runs are kept. For several hosts it prints

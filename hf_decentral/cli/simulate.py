@@ -13,7 +13,7 @@ from hf_decentral.simulator.sweep_settings import SweepSettings
 
 
 @dataclass(frozen=True)
-class Simulate(SweepSettings):
+class SimulateCommand(SweepSettings):
     """Compare algorithms on every combination of topology, number of workers, skew and seed.
 
     All workers of a run are simulated in this process, by the code that trains on real machines. The
@@ -46,9 +46,9 @@ class Simulate(SweepSettings):
         self.check()
         if self.json is not None:
             files.check_writable(self.json)
-        from hf_decentral.simulator.sweep import RunStore, SweepRunner
+        from hf_decentral.simulator.sweep import SweepRunner, SweepRunStore
 
-        store = RunStore(self.output_dir)
+        store = SweepRunStore(self.output_dir)
         for warning in self.list_ignored_flags():
             errors.print(warning, markup=False, soft_wrap=True)
         try:
@@ -70,10 +70,10 @@ class Simulate(SweepSettings):
                 "change the workers, the topology or the averaging method accordingly",
             )
 
-    def _print_results(self, runs: list[dict[str, Any]], refused: list[dict[str, Any]]) -> None:
+    def _print_results(self, runs: list[dict[str, Any]], failed_runs: list[dict[str, Any]]) -> None:
         from hf_decentral.simulator import plots, tables
 
-        console, seeds = files.make_console(), self.seed_numbers
+        console, seeds = files.make_console(), self.seed_list
         if runs:
             over = (
                 f"mean of {len(seeds)} seeds ± standard deviation" if len(seeds) > 1 else f"seed {seeds[0]}"
@@ -81,8 +81,8 @@ class Simulate(SweepSettings):
             console.print(
                 tables.build_results_table(runs, f"{self.title}, {self.steps:,} steps, {over}", len(seeds))
             )
-        if refused:
-            console.print(tables.build_failures_table(refused))
+        if failed_runs:
+            console.print(tables.build_failures_table(failed_runs))
         if runs and find_spec("matplotlib"):
             paths = plots.plot_runs(runs, self.output_dir, self.title, len(seeds))
             console.print(f"plots: {', '.join(map(str, paths))}", markup=False, soft_wrap=True)

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from hf_decentral.names import NameTable
-from hf_decentral.names import Row as AnyRow
+from hf_decentral.names import NameRegistry
+from hf_decentral.names import RegistryEntry as AnyRow
 
 
 @dataclass(frozen=True)
-class Row(AnyRow):
+class CodecEntry(AnyRow):
     """One entry of the codec registry: how to build the codec, and the default step size ``gamma`` with which
     compressed gossip moves towards the neighbours when it uses that codec.
     """
@@ -23,26 +23,26 @@ class Row(AnyRow):
     gamma: Callable[..., float] = lambda *arguments: 1.0
 
 
-TABLE = NameTable(
+TABLE = NameRegistry(
     "codec",
     {
-        "bf16": Row(".codecs.half.bf16", "two bytes per element, the range of float32"),
-        "fp16": Row(".codecs.half.fp16", "two bytes per element, three more bits of precision"),
-        "int4": Row(".codecs.blockwise.int4", "4 bits per element, one scale per 128"),
-        "int8": Row(".codecs.blockwise.int8", "8 bits per element, one scale per 128"),
-        "low_rank": Row(
+        "bf16": CodecEntry(".codecs.half.bf16", "two bytes per element, the range of float32"),
+        "fp16": CodecEntry(".codecs.half.fp16", "two bytes per element, three more bits of precision"),
+        "int4": CodecEntry(".codecs.blockwise.int4", "4 bits per element, one scale per 128"),
+        "int8": CodecEntry(".codecs.blockwise.int8", "8 bits per element, one scale per 128"),
+        "low_rank": CodecEntry(
             ".codecs.low_rank.LowRank",
             "low-rank factors of each matrix: low_rank(rank)",
             (4,),
             lambda rank: min(1.0, 0.05 * rank),
         ),
-        "random_k": Row(
+        "random_k": CodecEntry(
             ".codecs.sparse.RandomK",
             "a random slice of the elements: random_k(fraction)",
             (0.1,),
             lambda fraction: max(0.1, fraction),
         ),
-        "top_k": Row(
+        "top_k": CodecEntry(
             ".codecs.sparse.TopK",
             "the largest elements: top_k(fraction)",
             (0.05,),

@@ -12,7 +12,7 @@ from hf_decentral.errors import SettingsError
 PLAIN = "plain"
 
 
-class StepRatio(NamedTuple):
+class StepsToLossRatio(NamedTuple):
     """How many optimizer steps a method needs to reach the loss of uncompressed All-Reduce, as a multiple of
     the steps that All-Reduce needs.
 
@@ -40,7 +40,7 @@ class GradientFormat(NamedTuple):
         tolerance: the largest relative error that the ``doctor`` command accepts.
     """
 
-    step_ratio: StepRatio
+    step_ratio: StepsToLossRatio
     bits: int | None = None
     gossip_fallback: str | None = None
     passes: tuple[int, int] = (6, 3)
@@ -48,18 +48,22 @@ class GradientFormat(NamedTuple):
 
 
 FORMATS = {
-    PLAIN: GradientFormat(StepRatio(1.0, "1", "the unit; bf16 is taken to lose nothing")),
-    "bf16": GradientFormat(StepRatio(1.0, "1", "as plain")),
-    "int8": GradientFormat(StepRatio(1.0, "1 to 1.03", "taken to be no worse than int4"), 8, tolerance=0.01),
-    "int4": GradientFormat(StepRatio(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"), 4),
+    PLAIN: GradientFormat(StepsToLossRatio(1.0, "1", "the unit; bf16 is taken to lose nothing")),
+    "bf16": GradientFormat(StepsToLossRatio(1.0, "1", "as plain")),
+    "int8": GradientFormat(
+        StepsToLossRatio(1.0, "1 to 1.03", "taken to be no worse than int4"), 8, tolerance=0.01
+    ),
+    "int4": GradientFormat(
+        StepsToLossRatio(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"), 4
+    ),
     "int2": GradientFormat(
-        StepRatio(1.03, "1 to 1.06", "up to 0.4 % above All-Reduce's loss, in larger batches"),
+        StepsToLossRatio(1.03, "1 to 1.06", "up to 0.4 % above All-Reduce's loss, in larger batches"),
         2,
         "int4",
         (39, 9),
     ),
     "int1": GradientFormat(
-        StepRatio(1.14, "1 to 1.15", "up to 1.7 % above All-Reduce's loss, in larger batches"),
+        StepsToLossRatio(1.14, "1 to 1.15", "up to 1.7 % above All-Reduce's loss, in larger batches"),
         1,
         "int4",
         (31, 9),

@@ -46,7 +46,7 @@ class GradientRowRange(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Chunk:
+class GradientChunk:
     """A group of gradients that is quantized and sent as one tensor of equally shaped sub-matrices
     (tiles).
 
@@ -148,7 +148,7 @@ def choose_chunk_size(numel: int, on_cpu: bool = False) -> int:
     )
 
 
-def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None) -> list[Chunk]:
+def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None) -> list[GradientChunk]:
     """Group a model's gradients into chunks of about ``size`` elements that are sent together. Each is cut
     into sub-matrices (tiles) of the shape that sends the fewest bytes.
 
@@ -211,13 +211,13 @@ def _group_row_ranges_by_size(
 
 
 @lru_cache(maxsize=1024)
-def _build_chunk(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int | None) -> Chunk:
-    """Return the :class:`Chunk` that sends these gradient row ranges, choosing its tile shape and rank. If 1
+def _build_chunk(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int | None) -> GradientChunk:
+    """Return the :class:`GradientChunk` that sends these gradient row ranges, choosing its tile shape and rank. If 1
     or 2 bits were asked for but would save few bytes over 4 bits, it uses 4.
     """
     numel = sum(part.height * part.width for part in row_ranges)
     if bits is None:
-        return Chunk(row_ranges, (_ceil_div(numel, workers) * workers, 1, 1), None)
+        return GradientChunk(row_ranges, (_ceil_div(numel, workers) * workers, 1, 1), None)
     plain = _choose_tile_shape(row_ranges, workers, max(bits, 4), rank=0)
     if bits >= 4:
         return plain
@@ -228,15 +228,17 @@ def _build_chunk(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: i
     return next((higher for higher in ranked if higher.message_bits <= (bits + _OVERHEAD) * numel), chunk)
 
 
-def _choose_tile_shape(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int, rank: int) -> Chunk:
-    """Return a :class:`Chunk` of these gradient row ranges, cut into sub-matrices (tiles) of the shape that
+def _choose_tile_shape(
+    row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int, rank: int
+) -> GradientChunk:
+    """Return a :class:`GradientChunk` of these gradient row ranges, cut into sub-matrices (tiles) of the shape that
     sends the fewest bytes.
     """
     matrices = Counter((part.height, part.width) for part in row_ranges)
 
-    def make_chunk(height: int, width: int) -> Chunk:
+    def make_chunk(height: int, width: int) -> GradientChunk:
         tiles = sum(times * _ceil_div(m, height) * _ceil_div(n, width) for (m, n), times in matrices.items())
-        return Chunk(row_ranges, (_ceil_div(tiles, workers) * workers, height, width), bits, rank)
+        return GradientChunk(row_ranges, (_ceil_div(tiles, workers) * workers, height, width), bits, rank)
 
     # Sides are multiples of a unit, so that a message is a whole number of bf16 values.
     unit, largest = (4, _LARGEST_FACTORIZED) if rank else (2, _LARGEST_TILE)

@@ -34,21 +34,21 @@ def parse_positive(text: str) -> float:
     return value
 
 
-def parse_whole_numbers(flag: str, text: str, least: int, advice: str) -> list[int]:
-    """Parse a comma-separated list of integers, each ``least`` or more."""
+def parse_whole_numbers(flag: str, text: str, minimum: int, advice: str) -> list[int]:
+    """Parse a comma-separated list of integers, each ``minimum`` or more."""
 
     def parse(part: str) -> int:
-        if int(part) < least:
+        if int(part) < minimum:
             raise ValueError(part)
         return int(part)
 
-    return parse_list(flag, text, parse, f"whole numbers, {least} or more", advice)
+    return parse_list(flag, text, parse, f"whole numbers, {minimum} or more", advice)
 
 
-def parse_names(flag: str, text: str, known: Sequence[str]) -> list[str]:
-    """Split a comma-separated list of names without validating them; ``all`` gives every ``known`` name."""
-    given = parse_list(flag, text, str, "comma-separated names, or all", f"write for example {known[0]}")
-    return list(dict.fromkeys(name for part in given for name in (known if part == "all" else [part])))
+def parse_names(flag: str, text: str, choices: Sequence[str]) -> list[str]:
+    """Split a comma-separated list of names without validating them; ``all`` gives every ``choices`` name."""
+    given = parse_list(flag, text, str, "comma-separated names, or all", f"write for example {choices[0]}")
+    return list(dict.fromkeys(name for part in given for name in (choices if part == "all" else [part])))
 
 
 def parse_worker_values(flag: str, text: str | None, example: str) -> dict[int, float]:
@@ -63,16 +63,16 @@ def parse_worker_values(flag: str, text: str | None, example: str) -> dict[int, 
     return dict(parse_list(flag, text, parse, "WORKER=NUMBER pairs", f"write for example {example}"))
 
 
-def resolve_hosts(given: str | None, workers: int) -> Hosts:
+def resolve_hosts(hosts_value: str | None, workers: int) -> Hosts:
     """Return the host of each worker for ``--hosts``, or None if the flag was left out."""
-    return None if given is None else list(assign_hosts(given, workers))
+    return None if hosts_value is None else list(assign_hosts(hosts_value, workers))
 
 
-def check_name(kind: str, name: str | None, known: Iterable[str]) -> None:
+def check_known_name(kind: str, name: str | None, choices: Iterable[str]) -> None:
     """Raise SettingsError for an unknown name; None means that the flag was not given."""
-    known = list(known)
-    if name is not None and name not in known:
-        raise unknown_name(kind, name, known)
+    choices = list(choices)
+    if name is not None and name not in choices:
+        raise unknown_name(kind, name, choices)
 
 
 def check_flag_minimums(command: object, **minimums: int) -> None:
@@ -94,13 +94,13 @@ def check_averaging(text: str | None) -> None:
         )
     method, *inner = re.findall(r"(?<![\w.])[a-zA-Z_]\w*", text or "plain") or [text]
     check_gossip_supports(str(method))
-    check_name("averaging", method, averaging.TABLE)
+    check_known_name("averaging", method, averaging.TABLE)
     for codec in inner:
-        check_name("codec", codec, {*codecs.TABLE, *averaging.TABLE})
+        check_known_name("codec", codec, {*codecs.TABLE, *averaging.TABLE})
 
 
-def check_topologies(given: Iterable[str]) -> None:
+def check_topologies(topologies: Iterable[str]) -> None:
     """Reject misspelt topologies; whether they support the number of workers is checked later."""
-    for name in given:
+    for name in topologies:
         with suppress(TopologyError):
             topology.build(name, 1)

@@ -10,16 +10,16 @@ from hf_decentral.log import warn_once
 _EXPECTED = "the number of hosts, or the workers of each as in '4,4,2'"
 
 
-def parse_hosts(given: str | int | Sequence[int]) -> int | tuple[int, ...]:
+def parse_hosts(hosts_value: str | int | Sequence[int]) -> int | tuple[int, ...]:
     """Parse the ``hosts`` setting: ``"4"`` is a number of hosts, ``"4,4,2"`` the workers on each host."""
     try:
-        parts = str(given).split(",") if isinstance(given, str | int) else list(given)
+        parts = str(hosts_value).split(",") if isinstance(hosts_value, str | int) else list(hosts_value)
         counts = tuple(int(str(part).removesuffix(".0")) for part in parts)
     except (TypeError, ValueError):
         counts = ()
     if not counts or min(counts) < 1:
-        raise out_of_range("hosts", given, _EXPECTED, "correct it, or leave it out")
-    return counts[0] if len(counts) == 1 and isinstance(given, str | int) else counts
+        raise out_of_range("hosts", hosts_value, _EXPECTED, "correct it, or leave it out")
+    return counts[0] if len(counts) == 1 and isinstance(hosts_value, str | int) else counts
 
 
 def assign_hosts(hosts: str | int | Sequence[int], workers: int) -> tuple[int, ...]:

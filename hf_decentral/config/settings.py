@@ -134,7 +134,7 @@ class Settings:
         return Strategy.parse(self.topology, self.averaging)
 
     @property
-    def auto(self) -> bool:
+    def has_auto_topology(self) -> bool:
         """Whether ``topology`` contains ``"auto"``, so that the run chooses it from measurements."""
         return self.strategy.is_auto
 

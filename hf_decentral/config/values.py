@@ -15,9 +15,9 @@ Parser = Callable[[str, Any], Any]
 """Takes the name of a setting and a value that is not None."""
 
 
-def make_integer_parser(unit: str, least: int = 1) -> Parser:
-    """Return a parser for a setting that is an integer of at least ``least``; errors name ``unit``."""
-    return _make_number_parser(int, least - 1, f"a whole number{unit and f' of {unit}'}, {least} or more")
+def make_integer_parser(unit: str, minimum: int = 1) -> Parser:
+    """Return a parser for a setting that is an integer of at least ``minimum``; errors name ``unit``."""
+    return _make_number_parser(int, minimum - 1, f"a whole number{unit and f' of {unit}'}, {minimum} or more")
 
 
 def make_positive_float_parser(unit: str) -> Parser:

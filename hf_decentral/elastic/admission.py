@@ -42,14 +42,14 @@ class ReachabilityTester:
         store, self._status.store = open_store(address)
         self._stores.append(store)  # a group may be forming on an earlier one
 
-    def update_connection_tests(self, everybody: Sequence[HostStatus]) -> None:
+    def update_connection_tests(self, host_statuses: Sequence[HostStatus]) -> None:
         """Start connection tests between joining hosts and all others, and publish the finished results."""
         me = self._status
-        others = [host for host in everybody if host.name != me.name and host.run == me.run]
+        others = [host for host in host_statuses if host.name != me.name and host.run == me.run]
         self._move_store_off_loopback(others)
         due = {host.store for host in others if not (host.committed and me.committed)}
         # Successes outlast a join, so that a host that was left behind returns at once.
-        live = {host.store for host in others} if everybody else set(self._tests)
+        live = {host.store for host in others} if host_statuses else set(self._tests)
         self._tests = {s: test for s, test in self._tests.items() if s in due or (s in live and test == [""])}
         for store in due - set(self._tests):
             arguments = store, self._tests.setdefault(store, [])
@@ -122,7 +122,7 @@ class JoinFailureTracker:
         """
         return slot in self._joined_at
 
-    def review_new_members(self, step: int, live: Collection[int]) -> None:
+    def check_new_members_survived(self, step: int, live: Collection[int]) -> None:
         """Count a failed join for each just-joined host that is not in ``live``, and stop watching those that
         have survived their first steps.
         """

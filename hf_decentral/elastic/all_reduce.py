@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.elastic.buffers import PersistentBuffers
 from hf_decentral.elastic.gradient_mean import GradientAverager, HostScalars, get_or_create_grad
-from hf_decentral.elastic.group import GroupBroken, MessageTag
+from hf_decentral.elastic.group import GroupBrokenError, MessageTag
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.engine import replicas
 from hf_decentral.engine.all_reduce import comm_hook
@@ -111,23 +111,25 @@ class ElasticAllReduce(ElasticHandler):
         self._losses.append(loss.detach().float().mean())
 
     @contextmanager
-    def backward(self, syncs: bool) -> Iterator[None]:
-        """Wrap a backward pass and, if ``syncs``, average the gradients over the hosts before it returns.
+    def backward(self, sync_gradients: bool) -> Iterator[None]:
+        """Wrap a backward pass and, if ``sync_gradients``, average the gradients over the hosts before it returns.
 
         Gradient clipping and the loss scaler then see the mean.
         """
-        syncs = syncs and all(getattr(model, "require_backward_grad_sync", True) for model in self.models)
-        with super().backward(syncs):
-            overlaps = syncs and self._overlaps and self._host.leads
+        sync_gradients = sync_gradients and all(
+            getattr(model, "require_backward_grad_sync", True) for model in self.models
+        )
+        with super().backward(sync_gradients):
+            overlaps = sync_gradients and self._overlaps and self._host.leads
             self._gradient_hooks.mean = self._get_gradient_averager() if overlaps else None
             self._in_backward = True
             try:
                 yield
             finally:
                 self._gradient_hooks.mean, self._in_backward = None, False
-            if syncs:
+            if sync_gradients:
                 self._average_gradients()
-            self._reduced = syncs
+            self._reduced = sync_gradients
 
     def _average_gradients(self) -> None:
         own, self._losses, self._queued = float(sum(self._losses)), [], False
@@ -143,7 +145,7 @@ class ElasticAllReduce(ElasticHandler):
         mean, buffers = self._membership.run_collective_with_retry(partial(self._try_average_gradients, loss))
         _copy_values_into(self._buffers.list_tensors(), buffers)
         mean_loss = sum(note.loss for note in mean.notes) / len(mean.notes)
-        return mean.apply(), mean_loss, any(note.wants_check for note in mean.notes)
+        return mean.write_mean_gradients(), mean_loss, any(note.wants_check for note in mean.notes)
 
     def _average_after_extra_backward(self, _: Tensor) -> None:
         """Average the gradients again if the script calls a plain ``loss.backward()`` after they were
@@ -168,7 +170,7 @@ class ElasticAllReduce(ElasticHandler):
         mean = self._get_gradient_averager()
         if mean.stale:  # nested backward passes, as in a cached contrastive loss
             self._overlaps = False
-            raise GroupBroken("a gradient changed after it was sent; all are now sent after backward")
+            raise GroupBrokenError("a gradient changed after it was sent; all are now sent after backward")
         rate = max(float(group.get("lr") or 0) for held in self.optimizers for group in held.param_groups)
         jobs, buffers = mean.finish(HostScalars(rate, loss, self._wants_check)), self._buffers.list_tensors()
         jobs.append(mean.group.broadcast(buffers, MessageTag.BUFFERS) if buffers else lambda timeout: None)

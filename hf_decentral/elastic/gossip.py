@@ -14,15 +14,15 @@ from hf_decentral import topology
 from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.elastic.buffers import PersistentBuffers
 from hf_decentral.elastic.group import (
-    Group,
-    GroupBroken,
+    GroupBrokenError,
+    HostGroup,
     Job,
     MessageTag,
     choose_unquantized_chunk_size,
     yield_mean_exchanges,
 )
 from hf_decentral.elastic.handler import ElasticHandler
-from hf_decentral.elastic.staging import CudaStaging
+from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.errors import LeftBehind, ParameterError
 from hf_decentral.rounds import Round
 
@@ -37,7 +37,7 @@ class ElasticGossip(ElasticHandler):
     """
 
     measures_distance = False  # hosts come and go
-    _round: tuple[Group, Job] | None = None
+    _round: tuple[HostGroup, Job] | None = None
     _due = _averaged = False
     _recoveries = _steps_since_recovery = 0
 
@@ -59,7 +59,9 @@ class ElasticGossip(ElasticHandler):
                 own = _flatten(list(self._params.values())).to(wire)
                 self._round = (
                     group,
-                    group.run(partial(_exchange_weights, group, round, own, CudaStaging(own))),
+                    group.run_in_background(
+                        partial(_exchange_weights, group, round, own, PinnedMemoryStager(own))
+                    ),
                 )
 
     def _check_params_finite(self, step: int) -> None:
@@ -105,7 +107,7 @@ class ElasticGossip(ElasticHandler):
             return False
         try:
             (change,) = self._membership.wait([round[1]])
-        except GroupBroken as error:
+        except GroupBrokenError as error:
             self._membership.regroup(str(error))
             return False
         for p, part in _split_into_param_shapes(change, list(self._params.values())):
@@ -183,7 +185,9 @@ class ElasticGossip(ElasticHandler):
                 p.detach().copy_(saved)
 
 
-def _exchange_weights(group: Group, round: Round, flat_params: Tensor, staging: CudaStaging) -> Tensor:
+def _exchange_weights(
+    group: HostGroup, round: Round, flat_params: Tensor, staging: PinnedMemoryStager
+) -> Tensor:
     """Exchange model parameters with this gossip round's neighbours, and return the update to add to this
     host's.
 
@@ -193,12 +197,12 @@ def _exchange_weights(group: Group, round: Round, flat_params: Tensor, staging: 
     with staging.on_side_stream():
         sent, size = staging.to_cpu(flat_params), choose_chunk_size(len(flat_params))
         received = {
-            peer: staging.empty(len(flat_params), dtype=flat_params.dtype)
+            peer: staging.allocate_cpu_tensor(len(flat_params), dtype=flat_params.dtype)
             for peer in round.senders(group.rank)
         }
     inbox = [(peer, chunk) for peer, theirs in received.items() for chunk in torch.split(theirs, size)]
     outbox = [(peer, chunk) for peer in round.receivers(group.rank) for chunk in torch.split(sent, size)]
-    group.finish(group.post(MessageTag.ROUND, inbox, outbox))
+    group.finish(group.post_sends_and_receives(MessageTag.ROUND, inbox, outbox))
     with staging.on_side_stream():
         change = torch.zeros_like(flat_params, dtype=torch.float32)
         for peer, weight in round.rows[group.rank]:

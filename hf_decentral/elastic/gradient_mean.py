@@ -14,15 +14,15 @@ from torch import Tensor
 
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.elastic.group import (
-    Group,
+    HostGroup,
     Job,
     MessageTag,
     choose_unquantized_chunk_size,
     yield_mean_exchanges,
 )
 from hf_decentral.engine.all_reduce import MIN_ELEMENTS_TO_COMPILE
-from hf_decentral.engine.reduction import Reduction
-from hf_decentral.transport.collectives import CollectiveKind, Exchange, Steps, WorkerPosition
+from hf_decentral.engine.reduction import QuantizedReducer
+from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
 
 
 class HostScalars(NamedTuple):
@@ -46,7 +46,7 @@ class GradientAverager:
         stale: whether a gradient changed after it was submitted, so that this attempt's result is invalid.
     """
 
-    def __init__(self, group: Group, params: Mapping[str, Tensor], averaging: str, fuse: bool) -> None:
+    def __init__(self, group: HostGroup, params: Mapping[str, Tensor], averaging: str, fuse: bool) -> None:
         self.group, self._params = group, dict(reversed(list(params.items())))
         sizes = [p.numel() for p in self._params.values()]
         flat = next(iter(params.values())).new_empty(sum(sizes), dtype=torch.float32)
@@ -54,7 +54,7 @@ class GradientAverager:
         self.used: list[bool] = []
         self.notes: list[HostScalars] = []
         self.stale, self._flat = False, flat
-        self._reduction: Reduction | None = None
+        self._reduction: QuantizedReducer | None = None
         self._chunks: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
         if averaging in QUANTIZED and group.size > 1:
             self._plan_quantized_chunks(
@@ -66,13 +66,15 @@ class GradientAverager:
 
     def _plan_quantized_chunks(self, bits: int, device: torch.device, fuse: bool) -> None:
         shapes = {name: list(p.shape) or [1] for name, p in self._params.items()}
-        reduction = self._reduction = Reduction(
+        reduction = self._reduction = QuantizedReducer(
             shapes, bits, WorkerPosition(self.group.rank, self.group.size), device
         )
         if fuse:
             reduction.compile_quantizers()
         for chunk in reduction.chunks:
-            self._chunks.append(([p.name for p in chunk.parts], partial(reduction.steps, chunk, self.means)))
+            self._chunks.append(
+                ([p.name for p in chunk.parts], partial(reduction.iter_collectives, chunk, self.means))
+            )
         order = {name: index for index, name in enumerate(shapes)}
         self._chunks.sort(key=lambda chunk: max(order[name] for name in chunk[0]))
 
@@ -97,19 +99,21 @@ class GradientAverager:
         self._uncopied: list[tuple[str, Tensor | None, Job | None]] = []
         self._jobs: list[Job] = []
 
-    def submit_gradient(self, name: str, gradient: Tensor | None, ready: Job | None = None) -> None:
+    def submit_gradient(
+        self, name: str, gradient: Tensor | None, wait_until_ready: Job | None = None
+    ) -> None:
         """Queue a parameter's gradient for averaging, and start to reduce every chunk whose gradients are all
         queued.
 
-        ``ready``, if given, blocks until the gradient's values are final.
+        ``wait_until_ready``, if given, blocks until the gradient's values are final.
         """
         self.stale |= name in self._offered
         if self.stale:
             return
         self._offered.add(name)
         if self._reduction is not None and gradient is not None:
-            self._reduction.warn_if_masked(name, self._params[name], gradient)
-        self._uncopied.append((name, gradient, ready))
+            self._reduction.warn_if_gradient_masked(name, self._params[name], gradient)
+        self._uncopied.append((name, gradient, wait_until_ready))
         # In a fixed order, since hosts may use different parameters.
         while self._unsent and self._offered.issuperset(self._unsent[0][0]):
             steps = self._copy_then_reduce(self._uncopied, self._unsent.popleft()[1]())
@@ -128,15 +132,17 @@ class GradientAverager:
                 self.means[name].view_as(gradient).copy_(gradient)
         yield from steps
 
-    def finish(self, note: HostScalars) -> list[Job]:
-        """Submit the remaining gradients for averaging, send this host's scalars (``note``) to the others,
+    def finish(self, scalars: HostScalars) -> list[Job]:
+        """Submit the remaining gradients for averaging, send this host's scalars (``scalars``) to the others,
         and return the background jobs to wait for.
         """
         for name, p in self._params.items():
             if name not in self._offered:
                 self.submit_gradient(name, p.grad)
         used = torch.tensor(
-            [[*note, *(p.grad is not None for p in self._params.values())]], dtype=torch.float32, device="cpu"
+            [[*scalars, *(p.grad is not None for p in self._params.values())]],
+            dtype=torch.float32,
+            device="cpu",
         )
         jobs = [
             *self._jobs,
@@ -146,13 +152,13 @@ class GradientAverager:
         return jobs
 
     def _gather_scalars_and_grad_flags(self, local_values: Tensor) -> Steps:
-        received = yield Exchange(CollectiveKind.GATHER, local_values)
+        received = yield CollectiveRequest(CollectiveKind.GATHER, local_values)
         fields = len(HostScalars._fields)
         self.notes = [HostScalars(*row) for row in received[:, :fields].tolist()]
         self.used = received[:, fields:].any(0).tolist()
 
     @torch.no_grad()
-    def apply(self) -> list[str]:
+    def write_mean_gradients(self) -> list[str]:
         """Replace the gradients by their means over the hosts; return the names of the parameters that got
         one.
         """

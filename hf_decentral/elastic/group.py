@@ -17,11 +17,11 @@ from torch import Tensor
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
 from hf_decentral.codecs.tiles import choose_chunk_size
-from hf_decentral.elastic.staging import CudaStaging
+from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.errors import LaunchError
 from hf_decentral.network import get_source_address, join_address, split_address
 from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.collectives import CollectiveKind, Exchange, Steps
+from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps
 from hf_decentral.transport.lost import describe_cause
 
 Job = Callable[..., Any]
@@ -31,7 +31,7 @@ _CONNECT_SECONDS = 30.0
 _CHUNK_BYTES = 1 << 20  # the deadline applies to each, so a slow link is not taken for a lost host
 
 
-class GroupBroken(Exception):
+class GroupBrokenError(Exception):
     """Raised when a host of the current group fails or leaves. Handled internally by forming a new group."""
 
 
@@ -75,28 +75,28 @@ def _translate_gloo_errors() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        raise GroupBroken(describe_cause(error)) from None
+        raise GroupBrokenError(describe_cause(error)) from None
 
 
 def _start_background_job(thread: BackgroundThread, work: Callable[[], Any]) -> Job:
     """Run ``work`` on a background thread, and return a function that waits for its result.
 
-    If ``work`` raises GroupBroken, only the message is stored for the waiting function to raise, since the
+    If ``work`` raises GroupBrokenError, only the message is stored for the waiting function to raise, since the
     traceback would keep large buffers alive.
     """
 
     def attempt() -> tuple[Any, str | None]:
         try:
             return work(), None
-        except GroupBroken as error:
+        except GroupBrokenError as error:
             return None, str(error)
 
-    outcome = thread.begin(attempt)
+    outcome = thread.submit(attempt)
 
     def result(timeout: float | None = None) -> Any:
         value, cause = outcome(timeout)
         if cause is not None:
-            raise GroupBroken(cause)
+            raise GroupBrokenError(cause)
         return value
 
     return result
@@ -112,7 +112,7 @@ class _PendingExchange(NamedTuple):
     following: tuple[list[Any], Tensor] | None
 
 
-class Group:
+class HostGroup:
     """A gloo process group of the live hosts. Blocking calls run in threads, so that training can abandon
     them.
 
@@ -147,18 +147,18 @@ class Group:
         if self._closed:
             self._gloo = None
 
-    def run(self, work: Callable[[], Any]) -> Job:
+    def run_in_background(self, work: Callable[[], Any]) -> Job:
         """Queue ``work`` on the group's background thread, and return a function that waits for its
         result.
         """
         return _start_background_job(self._threads[0], work)
 
-    def post(self, tag: int, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
+    def post_sends_and_receives(self, tag: int, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
         """Start non-blocking receives and sends of ``(rank, contiguous CPU tensor)`` pairs; return their work
         handles.
         """
         if (gloo := self._gloo) is None:
-            raise GroupBroken("the group was closed")
+            raise GroupBrokenError("the group was closed")
         with _translate_gloo_errors():
             works = [gloo.recv([tensor], peer, tag) for peer, tensor in inbox]
             for peer, tensor in outbox:
@@ -167,13 +167,13 @@ class Group:
         return works
 
     def finish(self, works: list[Any], timeout: float | None = None) -> None:
-        """Block until the given sends and receives have completed; raise GroupBroken if one fails or times
+        """Block until the given sends and receives have completed; raise GroupBrokenError if one fails or times
         out.
         """
         with _translate_gloo_errors():
             while works:
                 if self._closed:
-                    raise GroupBroken("the group was closed")
+                    raise GroupBrokenError("the group was closed")
                 works.pop(0).wait(timedelta(seconds=timeout or self._timeout))
 
     def barrier(self, tag: MessageTag = MessageTag.BARRIER, timeout: float | None = None) -> None:
@@ -181,22 +181,27 @@ class Group:
         first, following, own = (
             [(peer, torch.zeros(1, dtype=torch.uint8)) for peer in self.peers] for _ in range(3)
         )
-        works = self._next_barrier.pop(tag, None) or self.post(tag, first)
-        self._next_barrier[tag] = self.post(tag, following)  # before sending: then no peer has left yet
-        self.finish(works + self.post(tag, outbox=own), timeout)
+        works = self._next_barrier.pop(tag, None) or self.post_sends_and_receives(tag, first)
+        self._next_barrier[tag] = self.post_sends_and_receives(
+            tag, following
+        )  # before sending: then no peer has left yet
+        self.finish(works + self.post_sends_and_receives(tag, outbox=own), timeout)
 
-    def gather(self, own: Tensor) -> Job:
+    def gather(self, tensor: Tensor) -> Job:
         """Start an all-gather of a small CPU tensor; return a function that waits for all tensors, stacked by
         rank.
         """
 
         def exchange() -> Tensor:
-            every = torch.stack([own] * self.size)
-            inbox, outbox = [(peer, every[peer]) for peer in self.peers], [(peer, own) for peer in self.peers]
-            self.finish(self.post(MessageTag.SMALL, inbox, outbox))
+            every = torch.stack([tensor] * self.size)
+            inbox, outbox = (
+                [(peer, every[peer]) for peer in self.peers],
+                [(peer, tensor) for peer in self.peers],
+            )
+            self.finish(self.post_sends_and_receives(MessageTag.SMALL, inbox, outbox))
             return every
 
-        return self.run(exchange)
+        return self.run_in_background(exchange)
 
     def broadcast(self, tensors: Sequence[Tensor], tag: MessageTag) -> Job:
         """Start to broadcast rank 0's tensors, and return a function that waits for the result.
@@ -211,13 +216,17 @@ class Group:
         def transfer() -> list[Tensor] | None:
             chunks = torch.split(data, _CHUNK_BYTES)
             if not self.rank:
-                self.finish(self.post(tag, outbox=[(peer, c) for c in chunks for peer in self.peers]))
+                self.finish(
+                    self.post_sends_and_receives(
+                        tag, outbox=[(peer, c) for c in chunks for peer in self.peers]
+                    )
+                )
                 return None
-            self.finish(self.post(tag, inbox=[(0, chunk) for chunk in chunks]))
+            self.finish(self.post_sends_and_receives(tag, inbox=[(0, chunk) for chunk in chunks]))
             parts = zip(tensors, torch.split(data, [t.nbytes for t in tensors]), strict=True)
             return [part.clone().view(t.dtype).view(t.shape) for t, part in parts]  # cloned for alignment
 
-        return self.run(transfer)
+        return self.run_in_background(transfer)
 
     def reduce(self, steps: Steps, tag: MessageTag, like: Tensor | None = None) -> Job:
         """Run an All-Reduce in the background, and return a function that waits for it.
@@ -228,7 +237,7 @@ class Group:
         Args:
             like: a tensor on the device on which the steps compute; None is the CPU.
         """
-        staging = CudaStaging(like)
+        staging = PinnedMemoryStager(like)
         job: Job = lambda: None  # noqa: E731
         for stage, thread in enumerate(self._threads):
             job = _start_background_job(
@@ -237,10 +246,10 @@ class Group:
         return job
 
     def _run_reduction_stage(
-        self, steps: Steps, previous: Job, tag: int, staging: CudaStaging
+        self, steps: Steps, previous: Job, tag: int, staging: PinnedMemoryStager
     ) -> _PendingExchange | None:
         if self._closed:
-            raise GroupBroken("the group was closed")
+            raise GroupBrokenError("the group was closed")
         if flight := previous():
             self.finish(flight.works)
         with staging.on_side_stream():
@@ -252,31 +261,31 @@ class Group:
             except StopIteration:
                 return None
             own = staging.to_cpu(tensor)
-            parts: Sequence[Tensor] = [own] * self.size if hop.gathers else own.chunk(self.size)
+            parts: Sequence[Tensor] = [own] * self.size if hop.is_gather else own.chunk(self.size)
             works, received = flight.following if flight else self._post_receives(tag, parts[0], staging)
-            following = None if hop.gathers else self._post_receives(tag + 1, parts[0], staging)
-            works += self.post(tag, outbox=[(peer, parts[peer]) for peer in self.peers])
+            following = None if hop.is_gather else self._post_receives(tag + 1, parts[0], staging)
+            works += self.post_sends_and_receives(tag, outbox=[(peer, parts[peer]) for peer in self.peers])
             received[self.rank] = parts[self.rank]
         return _PendingExchange(works, received, following)
 
-    def _post_receives(self, tag: int, like: Tensor, staging: CudaStaging) -> tuple[list[Any], Tensor]:
-        received = staging.empty(self.size, *like.shape, dtype=like.dtype)
-        return self.post(tag, [(peer, received[peer]) for peer in self.peers]), received
+    def _post_receives(self, tag: int, like: Tensor, staging: PinnedMemoryStager) -> tuple[list[Any], Tensor]:
+        received = staging.allocate_cpu_tensor(self.size, *like.shape, dtype=like.dtype)
+        return self.post_sends_and_receives(tag, [(peer, received[peer]) for peer in self.peers]), received
 
     def check_connection(self, peer: int) -> list[Any]:
-        """Test the connection to a peer by posting a receive that is never answered; raise GroupBroken if it
+        """Test the connection to a peer by posting a receive that is never answered; raise GroupBrokenError if it
         is closed.
 
         This extra receive is needed because gloo does not fail a partly received message when its connection
         closes.
         """
-        return self.post(MessageTag.UNANSWERED, [(peer, torch.zeros(1))])
+        return self.post_sends_and_receives(MessageTag.UNANSWERED, [(peer, torch.zeros(1))])
 
     def close(self) -> None:
         """Close the gloo connections to the other hosts. The background threads then end by themselves."""
         for peer in self.peers:
             # Gloo's abort() leaves the sockets open, but a receive that times out closes them all.
-            with suppress(GroupBroken):
+            with suppress(GroupBrokenError):
                 self.finish(self.check_connection(peer), 0.001)
         self._closed, self._gloo = True, None
         self._next_barrier.clear()
@@ -290,15 +299,17 @@ def choose_unquantized_chunk_size(values: Tensor, hosts: int) -> int:
     return choose_chunk_size(len(values), values.is_cpu) // hosts * hosts
 
 
-def yield_mean_exchanges(values: Tensor, hosts: int, wire: torch.dtype) -> Steps:
+def yield_mean_exchanges(values: Tensor, hosts: int, wire_dtype: torch.dtype) -> Steps:
     """Yield the scatter and gather exchanges that replace ``values`` by its mean over the hosts, sent as
-    dtype ``wire``.
+    dtype ``wire_dtype``.
 
     The result is bitwise equal on all hosts.
     """
-    own = values.to(wire)
+    own = values.to(wire_dtype)
     if missing := -len(values) % hosts:
         own = torch.nn.functional.pad(own, (0, missing))
-    shards = yield Exchange(CollectiveKind.SCATTER, own)
-    mean = yield Exchange(CollectiveKind.GATHER, shards.view(hosts, -1).mean(0, dtype=values.dtype).to(wire))
+    shards = yield CollectiveRequest(CollectiveKind.SCATTER, own)
+    mean = yield CollectiveRequest(
+        CollectiveKind.GATHER, shards.view(hosts, -1).mean(0, dtype=values.dtype).to(wire_dtype)
+    )
     values.copy_(mean[: len(values)])

@@ -21,7 +21,7 @@ from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import MessageTag, yield_mean_exchanges
 from hf_decentral.elastic.host import LocalProcessGroup
-from hf_decentral.elastic.membership import EndedEarly, Membership
+from hf_decentral.elastic.membership import HostFinishedEarly, HostMembership
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_step_loop_error
 from hf_decentral.engine.parameters import get_params
@@ -48,7 +48,7 @@ class ElasticHandler(SyncHandler):
     """
 
     reduces_gradients = True
-    _membership: Membership  # on the first process, between join() and leave()
+    _membership: HostMembership  # on the first process, between join() and leave()
 
     def __init__(self, config: SyncConfig, elastic: ElasticConfig, topology: str) -> None:
         super().__init__(config)
@@ -65,42 +65,48 @@ class ElasticHandler(SyncHandler):
         return LocalProcessGroup(self.config.workers)
 
     @property
-    def publishes(self) -> bool:
+    def writes_final_outputs(self) -> bool:
         """Whether this host writes the run's shared results: true on the live host with the lowest slot
         (index).
         """
         return self.slots[:1] == [self.elastic.slot]
 
     def iterate_steps(
-        self, start: int, total: int, objects: Mapping[str, Any], same: Mapping[str, object]
+        self, start: int, total: int, stateful: Mapping[str, Any], shared_settings: Mapping[str, object]
     ) -> Iterator[int]:
         """Join the run, yield each remaining step number below ``total``, and then finish the run.
 
-        ``objects`` is extra state to transfer, and ``same`` has values that must be equal on all hosts.
+        ``stateful`` is extra state to transfer, and ``shared_settings`` has values that must be equal on all hosts.
         """
-        for step in range(self.join(start, objects, {"the number of steps": total, **same}), total):
+        for step in range(
+            self.join(start, stateful, {"the number of steps": total, **shared_settings}), total
+        ):
             if step == total - 1:
                 self.request_replica_check()
             self.begin_step(step)
             yield step
         self.finish()
 
-    def join(self, step: int, objects: Mapping[str, Any], run: Mapping[str, object], saved: int = 0) -> int:
+    def join(
+        self, step: int, objects: Mapping[str, Any], run: Mapping[str, object], saved_step: int = 0
+    ) -> int:
         """Wait for the other hosts, take over their state, and return the step to continue from.
 
         Args:
             step: the number of steps that this host has already trained.
             objects: further training state to transfer, such as a scheduler, by name.
             run: further settings that must be equal on all hosts, by their name in error messages.
-            saved: the step of the checkpoint or model on this host's disk. Joining a run at an earlier step
+            saved_step: the step of the checkpoint or model on this host's disk. Joining a run at an earlier step
                 is refused, since it would overwrite them.
         """
         state = self._state = self._state or self._create_training_state(objects, run)
         for optimizer in self.optimizers:
             optimizer.zero_grad()
         self.joined = False
-        with state.joining():
-            step, self.started_run = self._run_on_first_process(lambda: self._membership.join(step, saved))
+        with state.guard_partial_load():
+            step, self.started_run = self._run_on_first_process(
+                lambda: self._membership.join(step, saved_step)
+            )
             if self._host.run_on_first_process(lambda: state.received):
                 self._host.broadcast_state(state, lambda: self._membership.reset_stall_deadline())
         for held in objects.values():
@@ -130,7 +136,7 @@ class ElasticHandler(SyncHandler):
             }
             texts = {subject: str(value) for subject, value in settings.items()}
             size = sum(p.nbytes for p in self._params.values())
-            self._membership = Membership(self.elastic, texts, state, self.tally, size)
+            self._membership = HostMembership(self.elastic, texts, state, self.tally, size)
         self._hooks = [o.register_step_pre_hook(self._on_optimizer_pre_step) for o in self.optimizers]
         self._register_hooks()
         atexit.register(self.leave)
@@ -191,13 +197,13 @@ class ElasticHandler(SyncHandler):
     def _begin_step(self, step: int) -> None:
         self._membership.begin_step(step)
 
-    def backward(self, syncs: bool) -> AbstractContextManager[None]:
+    def backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
         """Return the context for a backward pass; raise if this host has not joined the run and would train
         alone.
         """
         if not self.joined:
             raise make_step_loop_error()
-        return super().backward(syncs)
+        return super().backward(sync_gradients)
 
     def mean(self, value: float) -> float:
         """Return the mean over the processes of all live hosts, bitwise equal on all. Collective."""
@@ -225,7 +231,7 @@ class ElasticHandler(SyncHandler):
         self._membership.ending = True
         try:
             self._wait_for_others_to_finish()
-        except EndedEarly:
+        except HostFinishedEarly:
             self._membership.leave_and_invalidate_state()
             logger.warning("Slot %d stops early. The others continue, and publish.", self.elastic.slot)
 
@@ -272,10 +278,10 @@ def _unwrap_model(model: nn.Module) -> nn.Module:
     return _unwrap_model(model.module) if isinstance(model, DistributedDataParallel) else model
 
 
-def _check_parameters_supported(model: nn.Module, params: Mapping[str, Tensor], trained: int) -> None:
-    if not params or len(params) != trained:
+def _check_parameters_supported(model: nn.Module, params: Mapping[str, Tensor], num_trained: int) -> None:
+    if not params or len(params) != num_trained:
         raise ParameterError(
-            f"prepared optimizers train {trained} parameters, of which {len(params)} are in prepared models",
+            f"prepared optimizers train {num_trained} parameters, of which {len(params)} are in prepared models",
             "with a lighthouse, models and optimizers are prepared before the loop",
             "call accelerator.prepare(model, optimizer) first",
         )

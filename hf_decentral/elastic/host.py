@@ -60,7 +60,7 @@ class LocalProcessGroup:
                 problem = type(error).__name__, str(error), vars(error)
         result, problem = messages.gather((result, problem), self._group)[0]
         if problem is not None:
-            shared = errors.restore_error(getattr(errors, problem[0]), problem[1])
+            shared = errors.unpickle_error(getattr(errors, problem[0]), problem[1])
             vars(shared).update(problem[2])
             raise shared
         return cast(T, result)

@@ -61,7 +61,7 @@ def _load_torchft_extension() -> Any:
 
 
 @contextmanager
-def serve(bind: str, heartbeat_timeout: float) -> Iterator[str]:
+def serve_lighthouse(bind: str, heartbeat_timeout: float) -> Iterator[str]:
     """Run a torchft lighthouse (the server that tracks live hosts) in this process, and yield its address.
 
     Port 0 picks a free port.

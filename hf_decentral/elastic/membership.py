@@ -29,14 +29,14 @@ import torch
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic import transfer
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import Group, GroupBroken, Job, MessageTag, yield_mean_exchanges
+from hf_decentral.elastic.group import GroupBrokenError, HostGroup, Job, MessageTag, yield_mean_exchanges
 from hf_decentral.elastic.monitor import QuorumMonitor
-from hf_decentral.elastic.quorum import Commit, GroupPlan, HostStatus, list_hosts_ready_to_join
+from hf_decentral.elastic.quorum import Commit, HostStatus, NextGroupPlan, list_hosts_ready_to_join
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.tally import StepStatistics
 from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind, PeerLost
 from hf_decentral.network import split_address
-from hf_decentral.transport.link_test import Link, measure_link
+from hf_decentral.transport.link_test import LinkBandwidth, measure_link
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -45,13 +45,13 @@ _SILENT_SECONDS = 10.0  # that a signalled host waits for an exchange; torchrun 
 _ATTEMPTS, _NEWCOMER_ATTEMPTS, _ENDING_ATTEMPTS = 6, 3, 2  # so that the others outlast these two kinds
 
 
-class EndedEarly(Exception):
+class HostFinishedEarly(Exception):
     """Raised when this host has taken its last step but a majority of hosts still trains. Handled
     internally.
     """
 
 
-class Membership:
+class HostMembership:
     """Keeps this host in a working group of hosts, and forms a new group when hosts fail or join.
 
     Args:
@@ -80,7 +80,7 @@ class Membership:
         name = f"{time.time_ns()}-{secrets.token_hex(4)}"
         self.status = HostStatus(name, config.slot, config.slots, run)
         self._monitor = QuorumMonitor(config, self.status)
-        self.group = Group(0, 1, config.comm_timeout)
+        self.group = HostGroup(0, 1, config.comm_timeout)
         self.slots: list[int] = []
         self.formed_at = 0
         self.patience, self.ending = config.join_timeout, False
@@ -95,13 +95,13 @@ class Membership:
         """Bytes sent to other hosts, in all groups."""
         return self._sent_before + sum(self.group.sent_bytes)
 
-    def join(self, step: int, saved: int) -> tuple[int, bool]:
+    def join(self, step: int, saved_step: int) -> tuple[int, bool]:
         """Join the run with this host's state at ``step``; return the step to continue from, and whether the
         run is new.
 
-        ``saved`` is the step of the results on this host's disk, which the run must not overwrite.
+        ``saved_step`` is the step of the results on this host's disk, which the run must not overwrite.
         """
-        self.status.step, self.status.saved, self._waiting_since = step, saved, time.monotonic()
+        self.status.step, self.status.saved, self._waiting_since = step, saved_step, time.monotonic()
         self.status.mixed, self._attempts = self._state.mixed, 0
         try:
             self.regroup(between_steps=True)
@@ -116,9 +116,9 @@ class Membership:
         if step != self.status.step:
             self.status.step, self._attempts = step, 0
         self._monitor.active_at = self._waiting_since = time.monotonic()
-        self.status.compute_seconds = float(self._tally.totals().compute_seconds)
+        self.status.compute_seconds = float(self._tally.get_totals().compute_seconds)
         self._tally.others = {h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds}
-        self._monitor.joins.review_new_members(step, self.slots)
+        self._monitor.joins.check_new_members_survived(step, self.slots)
         newcomers = list_hosts_ready_to_join(self._monitor.hosts)
         if newcomers or self._has_member_left() or self.group.size < self.config.majority:
             self.regroup(between_steps=True)
@@ -141,7 +141,7 @@ class Membership:
         self._monitor.active_at = time.monotonic()
 
     def wait(self, jobs: Iterable[Job]) -> list[Any]:
-        """Wait for the group's background jobs and return their results; raise GroupBroken as soon as a host
+        """Wait for the group's background jobs and return their results; raise GroupBrokenError as soon as a host
         leaves.
         """
         self._waiting_since = time.monotonic()
@@ -158,9 +158,9 @@ class Membership:
             if not self.ending and time.monotonic() - self._waiting_since > _SILENT_SECONDS:
                 _raise_if_sigterm_received()
             if self.ending and len(self.find_hosts_at_later_step()) >= self.config.majority:
-                raise EndedEarly
+                raise HostFinishedEarly
             if self._has_member_left():
-                raise GroupBroken("another host has left the group")
+                raise GroupBrokenError("another host has left the group")
             live = {host.name for host in self._monitor.hosts}
             for peer in self.group.peers:
                 if live and self._names[peer] not in live:
@@ -184,7 +184,7 @@ class Membership:
     def wait_for_all_to_finish(self) -> None:
         """Wait until all live hosts have taken their last step."""
         self.run_collective_with_retry(
-            lambda: self.wait([self.group.run(partial(self.group.barrier, MessageTag.END))])
+            lambda: self.wait([self.group.run_in_background(partial(self.group.barrier, MessageTag.END))])
         )
 
     def run_collective_with_retry(self, attempt: Callable[[], T]) -> T:
@@ -199,14 +199,14 @@ class Membership:
                 result = attempt()
                 self._confirm_collective_on_all_hosts(commit)
                 return result
-            except GroupBroken as error:
+            except GroupBrokenError as error:
                 cause = str(error)
             self.regroup(cause)
             if commit in self._adopted:
                 return result
 
-    def _make_next_commit_id(self, step: int, last: Commit) -> Commit:
-        return [step, last[1] + 1 if last else 0, self.status.group]
+    def _make_next_commit_id(self, step: int, last_commit: Commit) -> Commit:
+        return [step, last_commit[1] + 1 if last_commit else 0, self.status.group]
 
     def _confirm_collective_on_all_hosts(self, commit: Commit) -> None:
         """Record a collective as complete on all hosts (committed), after a barrier confirms that all hold
@@ -215,7 +215,7 @@ class Membership:
         If the barrier fails on only some hosts, they already have the result and can still apply it.
         """
         self.status.prepared = commit
-        self.wait([self.group.run(partial(self.group.barrier, MessageTag.BARRIER))])
+        self.wait([self.group.run_in_background(partial(self.group.barrier, MessageTag.BARRIER))])
         self.status.committed = commit
 
     def regroup(self, cause: str = "", between_steps: bool = False) -> None:
@@ -245,7 +245,7 @@ class Membership:
             try:
                 self._form_group(plan)
                 break
-            except GroupBroken as error:
+            except GroupBrokenError as error:
                 cause = str(error)
             if plan.joiners:
                 self._record_failed_join(plan, cause)
@@ -268,13 +268,13 @@ class Membership:
                 "check this host's firewall, MTU and speed, or raise --comm_timeout on all hosts",
             )
 
-    def _record_failed_join(self, plan: GroupPlan, cause: str) -> None:
+    def _record_failed_join(self, plan: NextGroupPlan, cause: str) -> None:
         slots = [host.slot for host in plan.joiners]
         logger.warning("Step %d: %s could not join (%s).", plan.step, _format_host_indices(slots), cause)
         if self.config.slot not in slots:
             self._monitor.joins.count_failed_join(slots)
 
-    def _wait_for_group_plan(self, began: float) -> GroupPlan:
+    def _wait_for_group_plan(self, began: float) -> NextGroupPlan:
         report_at = _REPORT_SECONDS
         while True:
             with suppress(Empty):
@@ -300,15 +300,15 @@ class Membership:
             )
         return answer
 
-    def _form_group(self, plan: GroupPlan) -> None:
+    def _form_group(self, plan: NextGroupPlan) -> None:
         status, rank = self.status, self._names.index(self.status.name)
         if plan.committed and status.prepared == plan.committed:
             status.committed = plan.committed
             self._adopted.append(plan.committed)
         self._sent_before = self.sent_bytes
-        group = self.group = Group(rank, len(self._names), self.config.comm_timeout)
+        group = self.group = HostGroup(rank, len(self._names), self.config.comm_timeout)
         address = split_address(status.store)[0]
-        self.wait([group.run(partial(group.connect, plan.donor.store, plan.name, address))])
+        self.wait([group.run_in_background(partial(group.connect, plan.donor.store, plan.name, address))])
         self._measure_or_reuse_link_speed(plan)
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
@@ -317,7 +317,7 @@ class Membership:
             self._monitor.joins.watch_new_members((host.slot for host in plan.joiners), plan.step)
         self.formed_at = plan.step
 
-    def _measure_or_reuse_link_speed(self, plan: GroupPlan) -> None:
+    def _measure_or_reuse_link_speed(self, plan: NextGroupPlan) -> None:
         """Measure the network's speed when a run begins; later groups reuse that result, to keep recoveries
         short.
         """
@@ -333,9 +333,11 @@ class Membership:
             )
             group.sent_bytes, self.waited_seconds = counted
         self.status.link = self.status.link or plan.donor.link
-        self._tally.link = Link(*self.status.link) if len(self.status.link) == len(Link._fields) else None
+        self._tally.link = (
+            LinkBandwidth(*self.status.link) if len(self.status.link) == len(LinkBandwidth._fields) else None
+        )
 
-    def _transfer_state(self, plan: GroupPlan, own_status: HostStatus) -> None:
+    def _transfer_state(self, plan: NextGroupPlan, own_status: HostStatus) -> None:
         began = self._waiting_since = time.monotonic()
         channel = transfer.GroupChannel(self.group, self._wait_for_transfer_job, self.config.comm_timeout)
         try:
@@ -353,7 +355,7 @@ class Membership:
             _raise_if_sigterm_received()  # each wait may be too short for _wait_for_job to look
         self._wait_for_job(job)
 
-    def _send_state(self, plan: GroupPlan) -> None:
+    def _send_state(self, plan: NextGroupPlan) -> None:
         ranks = [plan.members.index(host) for host in plan.joiners]
         idle_ranks = [rank for rank in self.group.peers if rank not in ranks]
         channel = transfer.GroupChannel(
@@ -363,15 +365,15 @@ class Membership:
         logger.info("Sending the state of step %d to %s.", plan.donor.step, slots, extra={"event": "sending"})
         try:
             transfer.send_state(channel, ranks, self._state)
-        except (GroupBroken, EndedEarly):
+        except (GroupBrokenError, HostFinishedEarly):
             raise
         except Exception as error:  # such as a state_dict() that fails; training does not depend on it
             if not plan.committed:
                 raise
-            raise GroupBroken(f"slot {self.config.slot} cannot send its state: {error!r}") from None
-        channel.notify_idle_hosts(done=True)
+            raise GroupBrokenError(f"slot {self.config.slot} cannot send its state: {error!r}") from None
+        channel.notify_idle_hosts(is_done=True)
 
-    def _receive_state(self, plan: GroupPlan, channel: transfer.GroupChannel) -> None:
+    def _receive_state(self, plan: NextGroupPlan, channel: transfer.GroupChannel) -> None:
         status, donor = self.status, plan.donor
         if status.step > donor.step:
             logger.warning("Slot %d goes back from step %d to the live run's.", status.slot, status.step)
@@ -382,7 +384,7 @@ class Membership:
             status.mixed = self._state.mixed
         status.step = donor.step
 
-    def _report_new_group(self, plan: GroupPlan, cause: str, seconds: float) -> None:
+    def _report_new_group(self, plan: NextGroupPlan, cause: str, seconds: float) -> None:
         before, self.slots = self.slots, [host.slot for host in plan.members]
         news = []
         if left := set(before) - set(self.slots):
@@ -426,7 +428,7 @@ class Membership:
             self.status.step,
         )
 
-    def _make_unreachable_error(self, plan: GroupPlan, cause: str) -> PeerLost:
+    def _make_unreachable_error(self, plan: NextGroupPlan, cause: str) -> PeerLost:
         hosts = ", ".join(f"slot {host.slot} at {host.store}" for host in plan.members)
         return PeerLost(
             f"step {self.status.step} failed {self._attempts} times among live hosts ({hosts}): {cause}",

@@ -14,7 +14,7 @@ from hf_decentral.elastic import quorum
 from hf_decentral.elastic.admission import JoinFailureTracker, ReachabilityTester
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.lighthouse import LighthouseConnection
-from hf_decentral.elastic.quorum import GroupPlan, HostStatus
+from hf_decentral.elastic.quorum import HostStatus, NextGroupPlan
 from hf_decentral.errors import DecentralizedError
 
 logger = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ class QuorumMonitor:
         self.status, self._config = status, config
         self.hosts: list[HostStatus] = []
         self.last_seen: list[HostStatus] = []
-        self.answers: SimpleQueue[GroupPlan | DecentralizedError | None] = SimpleQueue()
+        self.answers: SimpleQueue[NextGroupPlan | DecentralizedError | None] = SimpleQueue()
         self.active_at = self._waiting_since = time.monotonic()
         self._refusals: Counter[str] = Counter()
         self._closed = False
@@ -120,6 +120,6 @@ class QuorumMonitor:
                 self.status.group, self.hosts = plan.name, []  # later quorums show who uses the new group
             self._answer_group_request(refusal or plan)
 
-    def _answer_group_request(self, answer: GroupPlan | DecentralizedError | None) -> None:
+    def _answer_group_request(self, answer: NextGroupPlan | DecentralizedError | None) -> None:
         self.status.request = ""
         self.answers.put(answer)

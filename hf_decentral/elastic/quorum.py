@@ -46,7 +46,7 @@ class HostStatus:
 
 
 @dataclass(frozen=True)
-class GroupPlan:
+class NextGroupPlan:
     """The plan for a new group: its hosts by rank, of which ``joiners`` first receive the training state of
     ``donor``.
     """
@@ -181,11 +181,11 @@ def _make_unreachable_error(host: HostStatus, source: HostStatus, target: HostSt
     )
 
 
-def is_connected_to_all(host: HostStatus, others: Iterable[HostStatus]) -> bool:
+def is_connected_to_all(host: HostStatus, other_hosts: Iterable[HostStatus]) -> bool:
     """Return whether connections between a host and each other one have succeeded in both directions."""
     return all(
         other is host or other.reached.get(host.store) == host.reached.get(other.store) == ""
-        for other in others
+        for other in other_hosts
     )
 
 
@@ -214,7 +214,7 @@ def _would_overwrite_later_checkpoint(host: HostStatus, live: HostStatus) -> boo
     return bool(live.committed) and not host.committed and host.saved > max(host.step, reach)
 
 
-def find_overwrite_error(plan: GroupPlan) -> CheckpointError | None:
+def find_overwrite_error(plan: NextGroupPlan) -> CheckpointError | None:
     """Return a CheckpointError if a new run would overwrite later results on any member's disk, or
     else None.
     """
@@ -243,7 +243,7 @@ def has_majority(hosts: Sequence[HostStatus]) -> bool:
     return bool(hosts) and 2 * len(hosts) > hosts[0].slots
 
 
-def plan_next_group(hosts: Sequence[HostStatus]) -> GroupPlan | None:
+def plan_next_group(hosts: Sequence[HostStatus]) -> NextGroupPlan | None:
     """Return the members and the state donor of the next group of hosts, or None if the hosts must keep
     waiting.
     """
@@ -269,7 +269,7 @@ def plan_next_group(hosts: Sequence[HostStatus]) -> GroupPlan | None:
     return (
         None
         if donor.between_steps and not has_majority(members)
-        else GroupPlan(members, donor, joiners, latest)
+        else NextGroupPlan(members, donor, joiners, latest)
     )
 
 

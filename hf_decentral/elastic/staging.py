@@ -11,7 +11,7 @@ from torch import Tensor
 from hf_decentral.transport.background import get_side_stream
 
 
-class CudaStaging:
+class PinnedMemoryStager:
     """Copies tensors between GPU and pinned CPU memory on a side CUDA stream, for a background thread. A
     no-op on CPUs.
 
@@ -46,7 +46,7 @@ class CudaStaging:
         if self._stream is not None:
             self._stream.record_event().synchronize()
 
-    def empty(self, *shape: int, dtype: torch.dtype) -> Tensor:
+    def allocate_cpu_tensor(self, *shape: int, dtype: torch.dtype) -> Tensor:
         """Return an uninitialized CPU tensor, pinned when training on a GPU. torch caches and reuses pinned
         memory.
         """
@@ -56,7 +56,7 @@ class CudaStaging:
         """Return a contiguous CPU tensor that can be sent at once."""
         if self._stream is None:
             return tensor.cpu().contiguous()
-        staged = self.empty(*tensor.shape, dtype=tensor.dtype).copy_(tensor, non_blocking=True)
+        staged = self.allocate_cpu_tensor(*tensor.shape, dtype=tensor.dtype).copy_(tensor, non_blocking=True)
         self._synchronize_side_stream()
         return staged
 

@@ -57,7 +57,9 @@ class TrainingState:
         named = {f"optimizer {k}": optimizer for k, optimizer in enumerate(optimizers)} | dict(objects)
         # Optimizers last: other objects are held twice while they load, in the space of the moments.
         self._objects = dict(sorted(named.items(), key=lambda item: isinstance(item[1], Optimizer)))
-        self.max_bytes = _BYTES_PER_WEIGHT * sum(t.numel() for t in self.weights().values()) + _OTHER_BYTES
+        self.max_bytes = (
+            _BYTES_PER_WEIGHT * sum(t.numel() for t in self.get_weights().values()) + _OTHER_BYTES
+        )
         self.received = self.mixed = False
         self._guards: list[RemovableHandle] = []
         for name, held in objects.items():  # fails now rather than when a host returns
@@ -70,7 +72,7 @@ class TrainingState:
                     "convert it in state_dict() and load_state_dict()",
                 ) from error
 
-    def weights(self) -> dict[str, Tensor]:
+    def get_weights(self) -> dict[str, Tensor]:
         """Return the parameters and buffers, except those that DDP is told to ignore."""
         persistent = self._model.state_dict().keys()
         buffers = {name: buffer for name, buffer in self._model.named_buffers() if name in persistent}
@@ -81,7 +83,7 @@ class TrainingState:
         """Return the model's layout and config and the optimizer and object types as ``{label: text}``, to
         compare between hosts.
         """
-        weights = self.weights()
+        weights = self.get_weights()
         layout = [(name, list(t.shape), t.dtype, t.requires_grad) for name, t in weights.items()]
         numbers = sum(t.numel() for t in weights.values())
         kinds = {name: type(held).__name__ for name, held in self._objects.items()}
@@ -90,37 +92,37 @@ class TrainingState:
 
     def hash_weights(self) -> Iterator[int]:
         """Yield a 56-bit hash of each weight."""
-        return hash_tensors(list(self.weights().values()))
+        return hash_tensors(list(self.get_weights().values()))
 
     def compute_weight_hashes(self) -> Tensor:
         """Return the hashes of all weights."""
         return torch.tensor(list(self.hash_weights()))
 
-    def split_structure_and_tensors(self, needed: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
+    def split_structure_and_tensors(self, weight_mask: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
         """Prepare the state for sending: return its serialized structure without tensor data, and the
         tensors.
 
         The tensors are grouped in lists: one for each optimizer or other object, and a last one with the
-        model weights that ``needed`` selects.
+        model weights that ``weight_mask`` selects.
         """
         if self.mixed:
             _raise_partial_state_error()
         states = [held.state_dict() for held in self._objects.values()]
-        parts = [*states, dict(compress(self.weights().items(), needed))]
+        parts = [*states, dict(compress(self.get_weights().items(), weight_mask))]
         sections: list[list[Tensor]] = [[] for _ in parts]
         *states, weights = map(_replace_tensors_with_placeholders, parts, sections)
         return messages.encode([weights, dict(zip(self._objects, states, strict=True))]), sections
 
     @torch.no_grad()
-    def load(self, outline: bytes, fill: Fill) -> None:
-        """Replace this state by another host's, after checking that its serialized structure ``outline``
+    def load(self, structure: bytes, receive_into: Fill) -> None:
+        """Replace this state by another host's, after checking that its serialized structure ``structure``
         fits.
 
-        ``fill`` receives the tensor data in place, one object at a time.
+        ``receive_into`` receives the tensor data in place, one object at a time.
         """
-        own = self.weights()
+        own = self.get_weights()
         with _reraise_as_mismatch_error():
-            weights, states = messages.decode(outline, "another host")
+            weights, states = messages.decode(structure, "another host")
             total = self._check_received_shapes(weights, states, own)
         self.mixed, self.received = True, False
         for held in filter(_uses_stock_load_state_dict, self._objects.values()):
@@ -129,13 +131,13 @@ class TrainingState:
             tensors: list[Tensor] = []
             with _reraise_as_mismatch_error():
                 state = _allocate_placeholder_tensors(states[name], tensors, held)
-            fill(tensors, total)
+            receive_into(tensors, total)
             with _reraise_as_mismatch_error():
                 if isinstance(held, Optimizer):
                     _load_optimizer_state(held, state)
                 else:
                     held.load_state_dict(state)
-        fill([own[name] for name in weights], total)
+        receive_into([own[name] for name in weights], total)
         self.mixed, self.received = False, True
 
     def _check_received_shapes(self, weights: Any, states: Any, local_weights: Mapping[str, Tensor]) -> int:
@@ -158,7 +160,7 @@ class TrainingState:
         return total
 
     @contextmanager
-    def joining(self) -> Iterator[None]:
+    def guard_partial_load(self) -> Iterator[None]:
         """Return a context for joining a run that keeps a half-received state from being saved.
 
         If the block fails after changing the training state, ``state_dict()`` of the models and optimizers
@@ -188,18 +190,18 @@ def _raise_partial_state_error(*_: object) -> None:
     )
 
 
-def _map_nested(value: Any, kind: type, change: Callable[[Any], Any]) -> Any:
-    """Return a copy of nested dicts, lists, tuples and deques with ``change`` applied to each instance of
-    ``kind``.
+def _map_nested(value: Any, leaf_type: type, fn: Callable[[Any], Any]) -> Any:
+    """Return a copy of nested dicts, lists, tuples and deques with ``fn`` applied to each instance of
+    ``leaf_type``.
     """
     container = type(value)
-    if isinstance(value, kind):
-        return change(value)
+    if isinstance(value, leaf_type):
+        return fn(value)
     if container in (dict, OrderedDict, defaultdict):
-        items = ((key, _map_nested(item, kind, change)) for key, item in value.items())
+        items = ((key, _map_nested(item, leaf_type, fn)) for key, item in value.items())
         return OrderedDict(items) if container is OrderedDict else dict(items)
     if container in (list, tuple, deque):
-        changed = (_map_nested(item, kind, change) for item in value)
+        changed = (_map_nested(item, leaf_type, fn) for item in value)
         return deque(changed, value.maxlen) if container is deque else container(changed)
     return value
 

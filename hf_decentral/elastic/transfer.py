@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.elastic.chunks import Chunk, allocate_transfer_buffers, split_into_chunks
-from hf_decentral.elastic.group import Group, Job, Messages, MessageTag
+from hf_decentral.elastic.group import HostGroup, Job, Messages, MessageTag
 from hf_decentral.elastic.state import TrainingState, make_state_mismatch_error
 
 logger = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ class GroupChannel:
     """
 
     def __init__(
-        self, group: Group, wait: Callable[[Job], object], timeout: float, idle_ranks: Sequence[int] = ()
+        self, group: HostGroup, wait: Callable[[Job], object], timeout: float, idle_ranks: Sequence[int] = ()
     ) -> None:
         self._group, self._wait, self._timeout, self._idle_ranks = group, wait, timeout, idle_ranks
         self._told_at = time.monotonic()
@@ -60,23 +60,23 @@ class GroupChannel:
         handles.
         """
         self._report_progress()
-        return self._group.post(MessageTag.STATE, inbox, outbox)
+        return self._group.post_sends_and_receives(MessageTag.STATE, inbox, outbox)
 
     def finish(self, works: list[Any], timeout: float | None = None) -> None:
         """Block until the given sends and receives have completed."""
         self._report_progress()
-        self._wait(self._group.run(partial(self._group.finish, works, timeout)))
+        self._wait(self._group.run_in_background(partial(self._group.finish, works, timeout)))
 
     def _report_progress(self) -> None:
         if self._idle_ranks and time.monotonic() - self._told_at > self._timeout / 4:
-            self.notify_idle_hosts(done=False)
+            self.notify_idle_hosts(is_done=False)
 
-    def notify_idle_hosts(self, done: bool) -> None:
-        """Tell the hosts that only wait during a state transfer that it is ``done``, or else that it still
+    def notify_idle_hosts(self, is_done: bool) -> None:
+        """Tell the hosts that only wait during a state transfer that it is ``is_done``, or else that it still
         advances.
         """
         self._told_at = time.monotonic()
-        self.finish(self.post(outbox=[(rank, _make_int_tensor(done)) for rank in self._idle_ranks]))
+        self.finish(self.post(outbox=[(rank, _make_int_tensor(is_done)) for rank in self._idle_ranks]))
 
     def wait_for_transfer_end(self, donor: int) -> None:
         """Wait while rank ``donor`` sends the training state to other hosts; fail if it stops reporting
@@ -91,7 +91,7 @@ def _make_int_tensor(value: int) -> Tensor:
     return torch.tensor([int(value)], device="cpu")
 
 
-class _InFlightLimiter:
+class _InFlightMessageLimiter:
     """Keeps a limited number of messages in flight."""
 
     def __init__(self, channel: TensorChannel) -> None:
@@ -116,7 +116,7 @@ def send_state(channel: TensorChannel, ranks: Sequence[int], state: TrainingStat
     """Send the training state to ``ranks``, skipping weights that they all have already, such as a frozen
     base model.
     """
-    window, hashes = _InFlightLimiter(channel), []
+    window, hashes = _InFlightMessageLimiter(channel), []
     for own in state.hash_weights():
         theirs = [_make_int_tensor(0) for _ in ranks]
         hashes.append((own, theirs))
@@ -127,7 +127,7 @@ def send_state(channel: TensorChannel, ranks: Sequence[int], state: TrainingStat
     )
     window.post(outbox=[(rank, _make_int_tensor(len(outline))) for rank in ranks])
     window.drain()
-    buffers = allocate_transfer_buffers(_WINDOW, state.weights().values())
+    buffers = allocate_transfer_buffers(_WINDOW, state.get_weights().values())
     for tensors in ([torch.frombuffer(bytearray(outline), dtype=torch.uint8)], *sections):
         for data, chunk in split_into_chunks(tensors, buffers):
             for part, place in chunk:
@@ -141,7 +141,7 @@ def receive_state(channel: TensorChannel, donor: int, state: TrainingState) -> N
     """Receive the training state from rank ``donor``, and load it in place. If the transfer fails half way,
     ``state.mixed`` stays True to mark the state as inconsistent.
     """
-    window, header = _InFlightLimiter(channel), _make_int_tensor(0)
+    window, header = _InFlightMessageLimiter(channel), _make_int_tensor(0)
     for own in state.hash_weights():
         window.post(outbox=[(donor, _make_int_tensor(own))])
     window.post([(donor, header)])
@@ -150,10 +150,12 @@ def receive_state(channel: TensorChannel, donor: int, state: TrainingState) -> N
         raise make_state_mismatch_error(
             f"its outline has {size} bytes, and this model allows {state.max_bytes}"
         )
-    receiver = _ChunkReceiver(channel, donor, allocate_transfer_buffers(_WINDOW, state.weights().values()))
+    receiver = _ChunkReceiver(
+        channel, donor, allocate_transfer_buffers(_WINDOW, state.get_weights().values())
+    )
     outline = torch.empty(size, dtype=torch.uint8, device="cpu")
-    receiver.fill([outline], size)
-    state.load(outline.numpy().tobytes(), receiver.fill)
+    receiver.receive_into([outline], size)
+    state.load(outline.numpy().tobytes(), receiver.receive_into)
 
 
 class _ChunkReceiver:
@@ -163,11 +165,11 @@ class _ChunkReceiver:
         self._channel, self._donor, self._buffers = channel, donor, buffers
         self._bytes, self._reported_at = 0, time.monotonic()
 
-    def fill(self, tensors: Sequence[Tensor], total: int) -> None:
+    def receive_into(self, tensors: Sequence[Tensor], total: int) -> None:
         """Receive the next chunks of the training state into ``tensors``; ``total`` is its size in bytes, for
         the progress log.
         """
-        acknowledgements = _InFlightLimiter(self._channel)
+        acknowledgements = _InFlightMessageLimiter(self._channel)
         for chunk in self._receive_chunks(split_into_chunks(tensors, self._buffers)):
             for part, place in chunk:
                 part.copy_(place)

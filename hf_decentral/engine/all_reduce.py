@@ -29,10 +29,10 @@ from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.codecs.tiles import Chunk, Shapes, choose_chunk_size
+from hf_decentral.codecs.tiles import GradientChunk, Shapes, choose_chunk_size
 from hf_decentral.engine.checks import check_parameters
 from hf_decentral.engine.parameters import to_local
-from hf_decentral.engine.reduction import Reduction, get_bits_per_element
+from hf_decentral.engine.reduction import QuantizedReducer, get_bits_per_element
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport.collectives import CollectivePipeline
@@ -71,7 +71,7 @@ class QuantizedAllReduce:
     Communication in one backward pass:
 
     1. DDP passes each bucket to :meth:`reduce`; FSDP2 a module's shards to ``_reduce_fsdp_gradients``.
-    2. The gradients are split into fixed chunks. When a chunk is complete, ``Reduction.steps`` for it is
+    2. The gradients are split into fixed chunks. When a chunk is complete, ``QuantizedReducer.iter_collectives`` for it is
        submitted to the ``CollectivePipeline``, and backward continues.
     3. Each chunk takes two all-to-alls between hosts, and two more inside hosts of several workers; see
        ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
@@ -105,13 +105,13 @@ class QuantizedAllReduce:
         self._workers, self._numel, self._bytes_offset = len(layout.workers), 0, 0
         self._shapes: Shapes = {}
         self._names: dict[int, str] = {}  # by the id of a parameter, or under FSDP2 of a module
-        self._reductions: dict[str, Reduction] = {}  # by FSDP2's module; DDP has one, named ""
+        self._reductions: dict[str, QuantizedReducer] = {}  # by FSDP2's module; DDP has one, named ""
         self._stored_residuals: dict[str, Tensor] = {}  # residuals of parameters outside all reductions
         self._accumulated: dict[str, Tensor] = {}  # gradients that FSDP2 was told not to reduce yet
         self._deferred: dict[str, set[str]] = {}  # their names, by module
         # State of the current backward pass:
         self._gradients: dict[str, Tensor] = {}
-        self._unsent: list[Chunk] = []
+        self._unsent: list[GradientChunk] = []
         self._buckets: list[tuple[torch.futures.Future[Tensor], Tensor]] = []
         self._step_ended = True
 
@@ -266,12 +266,12 @@ class QuantizedAllReduce:
         sizes = {name: math.prod(self._shapes[name]) for name in names}
         gradients = _split_by_parameter(buffer, sizes)
         for name, parameter in zip(names, bucket.parameters(), strict=True):
-            reduction.warn_if_masked(name, parameter, gradients[name])
+            reduction.warn_if_gradient_masked(name, parameter, gradients[name])
         self._gradients.update(self._add_unsent_gradients(gradients))
         chunks, self._unsent = self._unsent, []
         for chunk in chunks:
             if all(part.name in self._gradients for part in reversed(chunk.parts)):
-                self._pipeline.submit(reduction.steps(chunk, self._gradients), buffer)
+                self._pipeline.submit(reduction.iter_collectives(chunk, self._gradients), buffer)
             else:
                 self._unsent.append(chunk)
         future = make_gradient_future(buffer)
@@ -293,7 +293,7 @@ class QuantizedAllReduce:
                 "", {n: s for n, s in self._shapes.items() if n in self._gradients}, like.device
             )
             for chunk in self._reductions[""].chunks:
-                self._pipeline.submit(self._reductions[""].steps(chunk, self._gradients), like)
+                self._pipeline.submit(self._reductions[""].iter_collectives(chunk, self._gradients), like)
             self._finish_ddp_backward(like)
 
     def _reduce_fsdp_gradients(self, module: str, buffer: Tensor) -> None:
@@ -328,7 +328,7 @@ class QuantizedAllReduce:
             self._build_gradient_reduction(module, shapes, buffer.device)
         reduction, gradients = self._reductions[module], self._add_unsent_gradients(gradients)
         for chunk in reduction.chunks:
-            self._pipeline.submit(reduction.steps(chunk, gradients), buffer)
+            self._pipeline.submit(reduction.iter_collectives(chunk, gradients), buffer)
         self._pipeline.wait()
         self._step_ended = False
         Variable._execution_engine.queue_callback(self._finish_fsdp_backward)
@@ -345,7 +345,7 @@ class QuantizedAllReduce:
                 reduction.end_step(checksums)
 
     def _build_gradient_reduction(self, module: str, shapes: Shapes, device: torch.device) -> None:
-        """Create the :class:`Reduction` that averages a module's gradients of the given shapes, replacing any
+        """Create the :class:`QuantizedReducer` that averages a module's gradients of the given shapes, replacing any
         earlier one. The quantization residuals of parameters that it leaves out are kept for later.
         """
         if module in self._reductions:
@@ -353,7 +353,7 @@ class QuantizedAllReduce:
                 self._stored_residuals[name] = residual + self._stored_residuals.get(
                     name, torch.zeros(())
                 ).to(residual)
-        reduction = Reduction(shapes, self._bits, self._pipeline.position, device, self._numel)
+        reduction = QuantizedReducer(shapes, self._bits, self._pipeline.position, device, self._numel)
         if self._numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda"):
             reduction.compile_quantizers()
         if shapes.keys() & self._stored_residuals.keys():

@@ -21,8 +21,13 @@ from hf_decentral.engine.handshake import (
     describe_parameters,
 )
 from hf_decentral.engine.hooks import install_hooks
-from hf_decentral.engine.parameters import find_fsdp_modules, get_params, get_trainable_params, reshard
-from hf_decentral.engine.plan import Order, Plan, make_plan
+from hf_decentral.engine.parameters import (
+    find_fsdp_modules,
+    get_params,
+    get_trainable_params,
+    reshard_fsdp_modules,
+)
+from hf_decentral.engine.plan import GossipPlan, Order, make_plan
 from hf_decentral.engine.registry import HANDLE, find_handle, list_handles
 from hf_decentral.engine.step import assign_rules
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_of_range
@@ -106,7 +111,7 @@ def gossip(optimizer: Any) -> Gossip:
     )
 
 
-def replan(
+def switch_topology(
     optimizer: Any,
     topology: str | Topology,
     averaging: str | None = None,
@@ -137,7 +142,7 @@ def replan(
     old, transport = handle.plan, handle.transport
     found = hosts or find_hosts(transport)
 
-    def build() -> Plan:
+    def build() -> GossipPlan:
         how = old.order.value, averaging or old.averaging, transport.workers, found, old.bucket_mb, old.delay
         plan = make_plan(topology, *how)
         _check_same_rule_patterns(plan, old)
@@ -148,7 +153,7 @@ def replan(
 
     # Workers that are about to load a checkpoint may be at different steps.
     now: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
-    plan = build_on_all_ranks(transport, build, lambda plan: plan.rows + now)
+    plan = build_on_all_ranks(transport, build, lambda plan: plan.settings_to_compare + now)
     _create_groups_for_topology(transport, plan.topology)
     handle.average_parameters() if average else handle.discard()
     with torch.inference_mode(False), torch.no_grad():
@@ -156,11 +161,13 @@ def replan(
     return handle
 
 
-def _check_same_rule_patterns(plan: Plan, old_plan: Plan) -> None:
+def _check_same_rule_patterns(plan: GossipPlan, old_plan: GossipPlan) -> None:
     """Check that new gossip settings select parameters by the same name patterns (such as ``*.bias``) as the
     old ones. Each pattern has its own averaging method, and the parameters are already grouped by them.
     """
-    if [rule.tag for rule in plan.rules] != [rule.tag for rule in old_plan.rules]:
+    if [rule.pattern_and_is_averaged for rule in plan.rules] != [
+        rule.pattern_and_is_averaged for rule in old_plan.rules
+    ]:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given in the place of {old_plan.averaging!r}",
             "expected the same patterns in the same order, with 'own' for the same of them",
@@ -168,7 +175,7 @@ def _check_same_rule_patterns(plan: Plan, old_plan: Plan) -> None:
         )
 
 
-restore_plan = partial(replan, average=False)
+restore_plan = partial(switch_topology, average=False)
 """Change the plan without averaging, before a checkpoint is loaded."""
 
 
@@ -215,7 +222,7 @@ def _open_default_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Tra
 
 
 def _create_gossip_handle(
-    optimizer: Optimizer, model: nn.Module | None, transport: Transport, plan: Plan
+    optimizer: Optimizer, model: nn.Module | None, transport: Transport, plan: GossipPlan
 ) -> Gossip:
     if plan.order is Order.CTA and model is None:
         raise ParameterError(
@@ -223,7 +230,9 @@ def _create_gossip_handle(
             "this order averages just before the forward pass, so it needs the model",
             "pass model=..., or choose order='awc'",
         )
-    reshard(find_fsdp_modules(model))  # otherwise the model holds other tensors than the optimizer
+    reshard_fsdp_modules(
+        find_fsdp_modules(model)
+    )  # otherwise the model holds other tensors than the optimizer
     for rule in find_unused_rules(model, plan.rules):
         raise SettingsError(
             f"averaging has a rule for {rule.names!r}, and no parameter has such a name",
@@ -257,7 +266,7 @@ def _create_gossip_handle(
 def _list_settings_to_compare(handle: Gossip, model: nn.Module | None) -> SettingRows:
     optimizer = handle.optimizer
     return (
-        *handle.plan.rows,
+        *handle.plan.settings_to_compare,
         ("the optimizer", repr(type(optimizer).__name__)),
         *describe_parameters(get_trainable_params(optimizer), handle.describe_parameter),
         *(

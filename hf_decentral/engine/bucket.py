@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging import Exchange, State
-from hf_decentral.averaging.rules import get_rule_number
+from hf_decentral.averaging.rules import get_tensor_rule_index
 from hf_decentral.engine.parameters import count_shard_replicas, is_dense, to_local
 from hf_decentral.errors import ParameterError
 from hf_decentral.transport import Pending, Processes, Send, Transport
@@ -127,7 +127,7 @@ class Bucket:
     def __init__(self, tied: list[list[Tensor]], stack: int, shard_count: int = 1) -> None:
         self.tied = tied
         self.copies = count_shard_replicas(tied[0][0], shard_count)
-        self.rule = get_rule_number(tied[0][0])
+        self.rule = get_tensor_rule_index(tied[0][0])
         self._stack = stack
         params = self._params
         rows, align = stack or 1, max(1, _ALIGN_BYTES // params[0].element_size())
@@ -173,7 +173,7 @@ class Bucket:
         torch._foreach_copy_(self._views, self._params)
 
     @torch.no_grad()
-    def values(self) -> Tensor:
+    def flatten_params(self) -> Tensor:
         """Return a new flat copy of the current parameters, ``[local workers, elements]``."""
         x = torch.zeros_like(self.x)
         torch._foreach_copy_([view for _, view in self.iterate_param_views(x)], self._params)
@@ -188,7 +188,7 @@ class Bucket:
         """Return whether the parameters have changed since they were sent."""
         return not all(torch.equal(p, view) for p, view in zip(self._params, self._views, strict=True))
 
-    def apply(self, transfer: BucketTransfer, state: State, land: Land | None = None) -> None:
+    def apply_average(self, transfer: BucketTransfer, state: State, land: Land | None = None) -> None:
         """Wait for this bucket's exchange, and update the parameters with the resulting average.
 
         Args:
@@ -201,7 +201,7 @@ class Bucket:
                 if land is None:
                     self._add_averaging_update(transfer)
                 else:
-                    average, current = transfer.result(), self.values()
+                    average, current = transfer.result(), self.flatten_params()
                     land(current, average, state)
                     self.copy_to_params(current)
         except ParameterError:  # the method refused what arrived, so the next step starts a new round
@@ -226,7 +226,7 @@ class Bucket:
                     p.copy_(torch.where(same, view, p))  # inf - inf is NaN, as in a mask that is a parameter
 
 
-class Buckets(list[Bucket]):
+class ParameterBuckets(list[Bucket]):
     """The buckets of an optimizer's parameters, separate for each device and dtype.
 
     Args:
@@ -275,7 +275,7 @@ def split_into_buckets(
     kinds: dict[tuple[Any, ...], dict[tuple[int, int], list[Tensor]]] = {}
     for k, p in enumerate(reversed(params)):  # in the order of the backward pass
         tied = kinds.setdefault(
-            (p.device, p.dtype, count_shard_replicas(p, shard_count), get_rule_number(p)), {}
+            (p.device, p.dtype, count_shard_replicas(p, shard_count), get_tensor_rule_index(p)), {}
         )
         own = to_local(p)
         tied.setdefault((own.data_ptr(), 0) if own.numel() else (0, k + 1), []).append(p)

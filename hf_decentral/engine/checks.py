@@ -96,24 +96,24 @@ def _make_unsupported_parameter_error(name: str, what: str, advice: str) -> Para
     return ParameterError(f"{name} is {what}", "expected a dense tensor of its own", advice)
 
 
-def _make_memory_overlap_error(first: str, second: str) -> ParameterError:
+def _make_memory_overlap_error(first_name: str, second_name: str) -> ParameterError:
     """Return the error for two parameters whose memory partly overlaps."""
     return ParameterError(
-        f"{first} and {second} share a part of their memory",
+        f"{first_name} and {second_name} share a part of their memory",
         "parameters either share all of their memory (tied weights) or nothing",
         "give one of them memory of its own (parameter.data = parameter.data.clone())",
     )
 
 
 def check_sharded_model(
-    model: nn.Module | None, trained: Sequence[Tensor], shard_group: Sequence[int]
+    model: nn.Module | None, trained_params: Sequence[Tensor], shard_group: Sequence[int]
 ) -> None:
     """Check that a model whose replica spans several processes (FSDP2 or tensor parallelism) is set up
     correctly for gossip; do nothing for a replica of one process.
 
     Args:
         model: the model, if it was given.
-        trained: the parameters of the optimizer.
+        trained_params: the parameters of the optimizer.
         shard_group: the processes of this worker.
 
     Raises:
@@ -129,7 +129,7 @@ def check_sharded_model(
             "call decentralize(optimizer, model=model, mesh=...)",
         )
     present = {id(p) for p in model.parameters()}
-    if not all(id(p) in present for p in trained):
+    if not all(id(p) in present for p in trained_params):
         raise ParameterError(
             "the optimizer trains parameters that are not the model's",
             "expected those that the model has now: fully_shard() and parallelize_module() give it new ones",
@@ -144,7 +144,7 @@ def check_sharded_model(
                 "expected dense ones, since FSDP2 cannot reduce others",
                 "make it with sparse=False, or leave it out with fully_shard(..., ignored_params=...)",
             )
-    if dist.get_rank() == 0 and not any(map(is_dtensor, trained)):
+    if dist.get_rank() == 0 and not any(map(is_dtensor, trained_params)):
         _warn_not_sharded(len(shard_group))
 
 

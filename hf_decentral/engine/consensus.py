@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from hf_decentral.averaging.rules import is_worker_local
-from hf_decentral.engine.parameters import find_fsdp_modules, is_dtensor, reshard, to_local
+from hf_decentral.engine.parameters import find_fsdp_modules, is_dtensor, reshard_fsdp_modules, to_local
 from hf_decentral.engine.registry import list_handles
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF_DTYPES
@@ -31,7 +31,7 @@ def compute_consensus_distance(buckets: Iterable[Bucket], transport: Transport) 
     """
     total, device = 0.0, None
     for bucket in buckets:
-        own = bucket.values()
+        own = bucket.flatten_params()
         own, device = own.float() if own.dtype in HALF_DTYPES else own, own.device
         mean = transport.average_(own.clone())
         squares = mean.sub_(own).abs().square().sum(1, dtype=torch.float64)
@@ -170,7 +170,7 @@ def find_diverged(model: nn.Module, transport: Transport, whole: bool = False) -
         return []
     for handle in list_handles():
         handle.apply_rules()
-    exchanged = set() if whole else {id(p) for handle in list_handles() for p in handle.exchanged}
+    exchanged = set() if whole else {id(p) for handle in list_handles() for p in handle.exchanged_params}
     # List them again: a module may have replaced its buffers.
     present = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
     tensors = [t for t in present if id(t) not in exchanged and (t.is_floating_point() or t.is_complex())]
@@ -205,16 +205,16 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     inside the context is lost.
     """
     fsdp_modules = find_fsdp_modules(model)
-    reshard(fsdp_modules)
+    reshard_fsdp_modules(fsdp_modules)
     params = {id(p) for p in model.parameters()}
     handles = list_handles()
     owners = [handle for handle in handles if handle.owns(params)]
     with ExitStack() as stack:
-        stack.callback(reshard, fsdp_modules)
+        stack.callback(reshard_fsdp_modules, fsdp_modules)
         for owner in owners:
             stack.enter_context(owner.suspend())
             for bucket in owner.buckets():
-                own = bucket.values()
+                own = bucket.flatten_params()
                 stack.callback(bucket.copy_to_params, own)
                 bucket.copy_to_params(owner.transport.average_(own.clone()))
         for tensor in find_diverged(model, handles[0].transport) if handles else ():

@@ -65,7 +65,7 @@ class GossipHandler(SyncHandler):
         if self.config.workers == 1 or self.exchanges_parameters(model):
             return
         # The model's optimizer may be prepared later.
-        rules.apply_rules(model, (), rules.parse_rules(self.config.averaging)[1])
+        rules.tag_tensors_with_rules(model, (), rules.parse_rules(self.config.averaging)[1])
         registry.notify_rules_changed()
         named = {**dict(model.named_parameters()), **dict(model.named_buffers())}
         tensors = {name: tensor for name, tensor in named.items() if not rules.is_worker_local(tensor)}

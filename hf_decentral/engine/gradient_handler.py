@@ -138,13 +138,13 @@ class AllReduceHandler(SyncHandler):
                 replicas.warn_of_repair(drift, step, f"workers {drift.replicas}", "worker 0")
 
     @contextmanager
-    def backward(self, syncs: bool) -> Iterator[None]:
+    def backward(self, sync_gradients: bool) -> Iterator[None]:
         """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker. Under
         FSDP2 it also runs the periodic check that the workers' weights are equal.
         """
-        with super().backward(syncs):
+        with super().backward(sync_gradients):
             yield
-            if syncs and self.config.mesh is not None:
+            if sync_gradients and self.config.mesh is not None:
                 for model in map(_unwrap_compiled, self.models):
                     if model in self._reducers and self._advance_replica_check_counter(model):
                         self._repair_replicas(model)
@@ -224,7 +224,7 @@ class AllReduceHandler(SyncHandler):
         unsynced = [m for m in self.models if not getattr(m, "require_backward_grad_sync", True)]
         if not unsynced or not find_trained_models(optimizer, unsynced):
             return
-        self.tally.restart()
+        self.tally.reset()
         if (
             not self.uses_stock_all_reduce
             and not self._warned_of_local_steps

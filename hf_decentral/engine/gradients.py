@@ -9,14 +9,14 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_decentral.averaging import Averaging, State
-from hf_decentral.engine.bucket import Bucket, Buckets
+from hf_decentral.engine.bucket import Bucket, ParameterBuckets
 from hf_decentral.engine.consensus import average_over_shards
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF_DTYPES
 
 
-class LearningRates:
+class BucketLearningRates:
     """Looks up an optimizer's learning rates for each bucket (group of parameters that are sent together)."""
 
     def __init__(self, optimizer: Optimizer) -> None:
@@ -49,7 +49,11 @@ class LearningRates:
 
 
 def correct_gradients(
-    method: Averaging, buckets: Buckets, states: Sequence[State], stale: bool, transport: Transport
+    method: Averaging,
+    buckets: ParameterBuckets,
+    states: Sequence[State],
+    grads_are_stale: bool,
+    transport: Transport,
 ) -> None:
     """Let an averaging method modify the gradients in place, after the parameters were averaged and before
     the optimizer's own update.
@@ -58,7 +62,7 @@ def correct_gradients(
         method: the averaging method; nothing changes if it defines no ``gradient`` function.
         buckets: the parameter buckets, whose exchanges must have finished.
         states: the method's state for each bucket.
-        stale: whether the gradients were computed before the parameters were averaged.
+        grads_are_stale: whether the gradients were computed before the parameters were averaged.
         transport: the connection to the processes that hold the model's other shards.
     """
     if method.gradient is None or not states:
@@ -66,7 +70,7 @@ def correct_gradients(
     arguments = []
     for bucket, state in zip(buckets, states, strict=True):
         bucket.copy_from_params()
-        state.local.stale = stale
+        state.local.stale = grads_are_stale
         arguments.append((_flatten_gradients(bucket, state), bucket.x, state))
     if method.measure is not None:
         measured = [

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hf_decentral.averaging.base import Plan
+from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry
-from hf_decentral.engine.bucket import Buckets
+from hf_decentral.engine.bucket import ParameterBuckets
 from hf_decentral.engine.checks import Describe
 from hf_decentral.engine.method_state import WeightLoadDetector
-from hf_decentral.engine.parameters import find_fsdp_modules, get_trainable_params, reshard
-from hf_decentral.engine.step import ExchangePhase, GossipStep
+from hf_decentral.engine.parameters import find_fsdp_modules, get_trainable_params, reshard_fsdp_modules
+from hf_decentral.engine.step import GossipExchangeStatus, GossipStep
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
@@ -34,11 +34,11 @@ class Gossip(GossipStep):
         process: the PID of the training process, to tell it from its forks.
     """
 
-    def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: Plan) -> None:
+    def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: GossipPlan) -> None:
         super().__init__(optimizer, name, transport, plan)
         self.process = os.getpid()
         self._remove_hooks: Callable[[], None] = lambda: None
-        registry.register(self)
+        registry.register_handle(self)
 
     def bind(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
         """Store the model that the optimizer trains, and the function that :meth:`remove` calls to unregister
@@ -75,19 +75,19 @@ class Gossip(GossipStep):
         with torch.inference_mode(False):
             self.combine()
             self.discard()
-            reshard(self._fsdp_modules)
+            reshard_fsdp_modules(self._fsdp_modules)
             buckets = self._update_buckets()
             for bucket in buckets:
-                bucket.copy_to_params(self.transport.average_(bucket.values()))
+                bucket.copy_to_params(self.transport.average_(bucket.flatten_params()))
             if model is not None:
                 consensus.average_diverged_tensors(model, self.transport)
             self._states.reset(buckets)
             self._loads = None
 
-    def buckets(self) -> Buckets:
+    def buckets(self) -> ParameterBuckets:
         """Wait for pending messages, and return the buckets that group the exchanged parameters."""
         self.finish()
-        if self._buckets is not None and self._phase is ExchangePhase.IN_FLIGHT:
+        if self._buckets is not None and self._phase is GossipExchangeStatus.IN_FLIGHT:
             return self._buckets
         with torch.inference_mode(False), torch.no_grad():
             return self._update_buckets()
@@ -131,7 +131,7 @@ class Gossip(GossipStep):
         return self.transport.waited_seconds
 
     @property
-    def exchanged(self) -> list[Tensor]:
+    def exchanged_params(self) -> list[Tensor]:
         """The parameters that this optimizer averages with its neighbours."""
         if self._is_alone:
             return []
@@ -139,7 +139,7 @@ class Gossip(GossipStep):
 
     def owns(self, params: set[int]) -> bool:
         """Return whether this optimizer averages any of the given parameters, a set of their ``id()``."""
-        return any(id(p) in params for p in self.exchanged)
+        return any(id(p) in params for p in self.exchanged_params)
 
     def retire(self) -> None:
         """Stop this optimizer's gossip with the neighbours, because another optimizer trains its parameters
@@ -147,7 +147,7 @@ class Gossip(GossipStep):
         """
         self.discard()
         self._retired = True
-        registry.unregister(self)
+        registry.unregister_handle(self)
 
     def remove(self) -> None:
         """Remove gossip from the optimizer, so that its steps are purely local again.
@@ -161,7 +161,7 @@ class Gossip(GossipStep):
             self.discard()
         self._remove_hooks()
         delattr(self.optimizer, registry.HANDLE)
-        registry.unregister(self)
+        registry.unregister_handle(self)
 
     # ---- checkpoints ----
 
@@ -175,14 +175,14 @@ class Gossip(GossipStep):
 
     def after_weights_load(self) -> None:
         """Discard the pending exchange after ``model.load_state_dict``, since it carries the old weights."""
-        if self._phase is ExchangePhase.IN_FLIGHT:
+        if self._phase is GossipExchangeStatus.IN_FLIGHT:
             self.discard()
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's gossip state (step count, averaging state, pending exchanges) for an exact
         resume. It does not communicate.
         """
-        combined = self._phase is ExchangePhase.COMBINED
+        combined = self._phase is GossipExchangeStatus.COMBINED
         in_flight = dict(self._to_resend)
         replaced = [] if self._loads is None else self._loads.find_replaced_buckets()
         states = self._states.state_dict() if self.gave_up is None else None  # else neighbours may disagree
@@ -236,4 +236,4 @@ class Gossip(GossipStep):
             self._buckets = None  # new buckets start from the mean of all workers
         elif self._buckets is not None:
             self._states.prepare(self._buckets)
-        self._phase = ExchangePhase.COMBINED if state.get("combined") else ExchangePhase.READY
+        self._phase = GossipExchangeStatus.COMBINED if state.get("combined") else GossipExchangeStatus.READY

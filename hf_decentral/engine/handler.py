@@ -26,7 +26,7 @@ from hf_decentral.files import get_manual_path
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import Processes, find_hosts, messages
-from hf_decentral.transport.lost import StatusNotes, describe_cause, is_connection_error
+from hf_decentral.transport.lost import WorkerStatusStore, describe_cause, is_connection_error
 from hf_decentral.transport.processes import compute_ring_traffic_factor, gather_processes, open_transport
 from hf_decentral.transport.stopwatch import Stopwatch
 
@@ -107,7 +107,7 @@ class SyncHandler:
         return False
 
     @property
-    def publishes(self) -> bool:
+    def writes_final_outputs(self) -> bool:
         """Whether this launch should write the run's final outputs; in fault-tolerant training only one host
         does.
         """
@@ -157,13 +157,13 @@ class SyncHandler:
     # ---- training ----
 
     def iterate_steps(
-        self, start: int, total: int, objects: Mapping[str, Any], same: Mapping[str, object]
+        self, start: int, total: int, stateful: Mapping[str, Any], shared_settings: Mapping[str, object]
     ) -> Iterable[int]:
         """Return the step numbers that a training loop should run, by default ``range(start, total)``.
 
         Args:
-            objects: further training state, such as a scheduler, by name; sent to hosts that join late.
-            same: the settings that must be equal on all hosts, by their name in error messages.
+            stateful: further training state, such as a scheduler, by name; sent to hosts that join late.
+            shared_settings: the settings that must be equal on all hosts, by their name in error messages.
         """
         return range(start, total)
 
@@ -172,8 +172,8 @@ class SyncHandler:
         nothing by default.
         """
 
-    def backward(self, syncs: bool) -> AbstractContextManager[None]:
-        """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker; ``syncs``
+    def backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
+        """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker; ``sync_gradients``
         is False while gradients only accumulate.
         """
         return self.translate_errors()
@@ -327,9 +327,11 @@ class SyncHandler:
             if self.config.workers == 1 or not is_connection_error(error) or not dist.is_initialized():
                 raise
             if (transport := self._find_open_transport()) is not None:
-                raise transport.explain(error) from error
+                raise transport.translate_error(error) from error
             others = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
-            raise StatusNotes(dist.get_rank(), "before").explain(others, -1, describe_cause(error)) from error
+            raise WorkerStatusStore(dist.get_rank(), "before").make_peer_lost_error(
+                others, -1, describe_cause(error)
+            ) from error
 
     def _find_open_transport(self) -> Processes | None:
         # An optimizer's comes first: it knows in which round the others wait.

@@ -91,19 +91,19 @@ def _merge_shard_reports(processes: list[tuple[SettingRows, str | None]]) -> tup
 
 
 def build_on_all_ranks(
-    transport: Transport, make: Callable[[], T], list_settings: Callable[[T], SettingRows]
+    transport: Transport, build_fn: Callable[[], T], list_settings: Callable[[T], SettingRows]
 ) -> T:
-    """Call ``make`` on every rank, and return its result or raise on all of them. Collective.
+    """Call ``build_fn`` on every rank, and return its result or raise on all of them. Collective.
 
     Args:
-        make: builds the value; any exception is reported to the other workers.
+        build_fn: builds the value; any exception is reported to the other workers.
         list_settings: returns the names and values that must be equal on all workers.
 
     Raises:
         MismatchError: the workers disagree, or another one failed.
     """
     try:
-        value = make()
+        value = build_fn()
     except Exception as error:  # whatever it is, the others must not wait for this worker
         check_agreement(transport, (), error)
         raise

@@ -194,9 +194,9 @@ def _is_state_initialization_step(frame: FrameType | None) -> bool:
     return frame is not None
 
 
-def _is_called_from(frame: FrameType, outer: FrameType) -> bool:
-    """Return whether the stack frame ``outer`` is a direct or indirect caller of ``frame``."""
+def _is_called_from(frame: FrameType, caller_frame: FrameType) -> bool:
+    """Return whether the stack frame ``caller_frame`` is a direct or indirect caller of ``frame``."""
     below: FrameType | None = frame.f_back
-    while below is not None and below is not outer:
+    while below is not None and below is not caller_frame:
         below = below.f_back
-    return below is outer
+    return below is caller_frame

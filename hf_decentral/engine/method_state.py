@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging import State
-from hf_decentral.averaging.base import Plan, complex_parameters_error
+from hf_decentral.averaging.base import GossipPlan, complex_parameters_error
 from hf_decentral.codecs.base import SMALL_BUCKET_BYTES
-from hf_decentral.engine.bucket import Bucket, Buckets
+from hf_decentral.engine.bucket import Bucket, ParameterBuckets
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.topology.traffic import count_mean_copies_sent
@@ -22,7 +22,7 @@ from hf_decentral.topology.traffic import count_mean_copies_sent
 logger = logging.getLogger(__name__)
 
 
-class AveragingStates:
+class PerBucketAveragingStates:
     """Holds what an averaging method keeps between steps (a :class:`State`) for each parameter bucket of one
     optimizer.
 
@@ -31,7 +31,7 @@ class AveragingStates:
         workers: the indices of the workers in this process.
     """
 
-    def __init__(self, plan: Plan, workers: tuple[int, ...]) -> None:
+    def __init__(self, plan: GossipPlan, workers: tuple[int, ...]) -> None:
         self._plan = plan
         self._workers = workers
         self.states: list[State] = []
@@ -54,7 +54,7 @@ class AveragingStates:
         self.states = []
         self._missing = False
 
-    def prepare(self, buckets: Buckets) -> None:
+    def prepare(self, buckets: ParameterBuckets) -> None:
         """Create each bucket's averaging state, or validate a loaded one. Creating it needs equal weights on
         all workers.
 
@@ -99,7 +99,7 @@ class AveragingStates:
                     self._plan.for_rule(rule), [pair for pair in pairs if pair[0].rule == rule]
                 )
 
-    def reset(self, buckets: Buckets) -> None:
+    def reset(self, buckets: ParameterBuckets) -> None:
         """Recreate each bucket's averaging state; call it after the workers' weights were made equal."""
         self.clear()
         self.prepare(buckets)
@@ -119,14 +119,14 @@ class AveragingStates:
         ]
 
 
-def _warn_if_compression_sends_more(plan: Plan, buckets: Sequence[tuple[Bucket, State]]) -> None:
+def _warn_if_compression_sends_more(plan: GossipPlan, buckets: Sequence[tuple[Bucket, State]]) -> None:
     """Warn if compressed gossip would send more bytes per round than uncompressed averaging."""
     message, parameter_bytes = plan.method.message, sum(bucket.x[0].nbytes for bucket, _ in buckets)
     active = plan.topology.list_active_rounds()
     if message is None or parameter_bytes < SMALL_BUCKET_BYTES or not active:
         return
     message_bytes = sum(message(bucket.x, state) for bucket, state in buckets)
-    compressed = message_bytes * count_mean_copies_sent(plan.topology, active, coded=True)
+    compressed = message_bytes * count_mean_copies_sent(plan.topology, active, compressed=True)
     plain = parameter_bytes * count_mean_copies_sent(plan.topology, active)
     if compressed > plain:
         _log_compression_overhead(plan.averaging, plan.topology.name, compressed / 1e6, plain / 1e6)

@@ -59,7 +59,7 @@ def find_fsdp_modules(model: nn.Module | None) -> list[FSDPModule]:
     return [cast("FSDPModule", module) for module in modules if hasattr(module, "set_reshard_after_forward")]
 
 
-def reshard(modules: Iterable[FSDPModule]) -> None:
+def reshard_fsdp_modules(modules: Iterable[FSDPModule]) -> None:
     """Free the parameters that FSDP2 left gathered after an evaluation; call it before writing to shards."""
     for module in modules:
         module.reshard()

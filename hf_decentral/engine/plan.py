@@ -8,7 +8,7 @@ from math import inf
 
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
-from hf_decentral.averaging.base import Plan
+from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.averaging.rules import parse_rules
 from hf_decentral.codecs.formats import check_gossip_supports
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
@@ -16,7 +16,7 @@ from hf_decentral.rounds import Order
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.topology.combinators import insert_local_steps
 
-__all__ = ["Order", "Plan", "make_overlap_error", "make_plan"]
+__all__ = ["Order", "GossipPlan", "make_overlap_error", "make_plan"]
 
 
 def make_plan(
@@ -27,8 +27,8 @@ def make_plan(
     hosts: Hosts,
     bucket_mb: float,
     delay: int | None = None,
-) -> Plan:
-    """Return the validated gossip settings (a :class:`Plan`): the topology, the averaging method, and the
+) -> GossipPlan:
+    """Return the validated gossip settings (a :class:`GossipPlan`): the topology, the averaging method, and the
     ``order``, which says whether workers average before, during or after the optimizer's update.
 
     Raises:
@@ -49,12 +49,12 @@ def make_plan(
     method, rules = parse_rules(averaging)
     for name in (method, *(rule.averaging for rule in rules)):
         check_gossip_supports(name)
-    plan = Plan(topology, averaging, methods.build(method), Order(order), bucket_mb, delay, rules)
+    plan = GossipPlan(topology, averaging, methods.build(method), Order(order), bucket_mb, delay, rules)
     _check_plan(plan)
     return _add_per_rule_subplans(plan)
 
 
-def _check_plan(plan: Plan) -> None:
+def _check_plan(plan: GossipPlan) -> None:
     """Check that a gossip plan's topology, averaging method, step order and delay are compatible."""
     if plan.method.repeats and plan.topology.list_repeating_rounds() is None:
         raise SettingsError(
@@ -68,11 +68,11 @@ def _check_plan(plan: Plan) -> None:
         _check_delay(plan, plan.delay)
 
 
-def _add_per_rule_subplans(plan: Plan) -> Plan:
+def _add_per_rule_subplans(plan: GossipPlan) -> GossipPlan:
     """Return the gossip settings (``plan``) with a nested plan added for each rule that gives some parameters
     their own averaging method, such as ``*.bias: int8``. Rules that turn averaging off are skipped.
     """
-    others: dict[int, Plan] = {}
+    others: dict[int, GossipPlan] = {}
     for number, rule in enumerate(plan.rules, 1):
         if rule.steps > 1 and plan.topology.least:
             raise SettingsError(
@@ -96,7 +96,7 @@ def _add_per_rule_subplans(plan: Plan) -> Plan:
     return replace(plan, others=others)
 
 
-def _check_delay(plan: Plan, delay: int) -> None:
+def _check_delay(plan: GossipPlan, delay: int) -> None:
     """Check that an exchange may stay in flight for ``delay`` steps: the plan's step order and averaging
     method must allow it, and each exchange must end before the next begins.
     """

@@ -1,7 +1,7 @@
 """The arithmetic of the quantized All-Reduce, shared by real processes and simulated workers.
 
 Gradients are split into chunks, and every host owns one shard of each chunk. For one chunk,
-:meth:`Reduction.steps` yields these collectives::
+:meth:`QuantizedReducer.iter_collectives` yields these collectives::
 
     hop             between          sends                          the receiver then
     SCATTER_INSIDE  a host's workers float32, a part to each        sums its part exactly
@@ -28,11 +28,11 @@ from torch import Tensor
 from hf_decentral.codecs import tiles as tiling
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.quantizer import Quantizer, make_quantizer
-from hf_decentral.codecs.tiles import Chunk, Shapes
+from hf_decentral.codecs.tiles import GradientChunk, Shapes
 from hf_decentral.errors import CheckpointError, SettingsError, unknown_name
 from hf_decentral.transport.collectives import (
     CollectiveKind,
-    Exchange,
+    CollectiveRequest,
     Steps,
     WorkerPosition,
     simulate_collectives,
@@ -59,7 +59,7 @@ def get_bits_per_element(format_name: str) -> int:
     return QUANTIZED[format_name]
 
 
-class Reduction:
+class QuantizedReducer:
     """One worker's side of the quantized All-Reduce for a fixed set of gradients: it splits them into chunks,
     quantizes and sums them, and keeps the error-feedback residuals.
 
@@ -112,7 +112,7 @@ class Reduction:
         self._norms = {p: r.new_zeros(*r.shape[:2], 1, 1) for p, r in self._residuals.items() if p.rank}
         self._unchecked = {part.name for p in self.chunks if p.rank for part in p.parts}
 
-    def warn_if_masked(self, name: str, parameter: Tensor, gradient: Tensor) -> None:
+    def warn_if_gradient_masked(self, name: str, parameter: Tensor, gradient: Tensor) -> None:
         """Warn once if a backward hook seems to mask a parameter's gradient, as for pruning, since
         quantization below 4 bits does not preserve zeros.
         """
@@ -143,7 +143,7 @@ class Reduction:
                 )
         return fused
 
-    def steps(self, chunk: Chunk, gradients: Mapping[str, Tensor]) -> Steps:
+    def iter_collectives(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> Steps:
         """Average one chunk of the gradients over the workers, as a generator that yields each collective to
         run and is sent its result.
         """
@@ -152,25 +152,25 @@ class Reduction:
         tiles = chunk.gather(gradients, torch.float32)
         if workers_per_host > 1:
             tiles = _sum_over_senders(
-                (yield Exchange(CollectiveKind.SCATTER_INSIDE, tiles)), workers_per_host
+                (yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, tiles)), workers_per_host
             )
         if quantizer is None:
-            message = _sum_over_senders((yield Exchange(CollectiveKind.SCATTER, tiles)), hosts)
+            message = _sum_over_senders((yield CollectiveRequest(CollectiveKind.SCATTER, tiles)), hosts)
         else:
             own, message = self._quantize_outgoing_shards(chunk, tiles)
             del tiles  # a chunk in flight holds only its messages and its own shard
             message = self._sum_and_quantize_own_shard(
-                chunk, own, (yield Exchange(CollectiveKind.SCATTER, message, (own,)))
+                chunk, own, (yield CollectiveRequest(CollectiveKind.SCATTER, message, (own,)))
             )
             del own
-        message = yield Exchange(CollectiveKind.GATHER, message)
+        message = yield CollectiveRequest(CollectiveKind.GATHER, message)
         if workers_per_host > 1:
-            message = yield Exchange(CollectiveKind.GATHER_INSIDE, message)
+            message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
         self.checksum.add_((quantizer.scales(message) if quantizer else message).sum())
         weight = 1 / self._workers
         chunk.scatter(quantizer.decode(message, weight) if quantizer else message * weight, gradients)
 
-    def _quantize_outgoing_shards(self, chunk: Chunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
+    def _quantize_outgoing_shards(self, chunk: GradientChunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
         """Prepare a gradient chunk for the reduce-scatter between hosts: return the shard that this host
         sums, unquantized, and the message with a quantized shard for each other host.
         """
@@ -183,7 +183,9 @@ class Reduction:
         last = min(host, len(shards) - 2) * len(own)
         return own, torch.cat([message, message[last : last + len(own)]])
 
-    def _sum_and_quantize_own_shard(self, chunk: Chunk, own_shard: Tensor, received: Tensor) -> Tensor:
+    def _sum_and_quantize_own_shard(
+        self, chunk: GradientChunk, own_shard: Tensor, received: Tensor
+    ) -> Tensor:
         """Add the quantized shards received from the other hosts to this host's own shard of a gradient
         chunk, and return the sum quantized.
         """
@@ -193,7 +195,7 @@ class Reduction:
         others = _sum_over_senders(quantizer.decode(parts[:-1].flatten(0, 1)), hosts - 1)
         return self._quantize_with_residuals(chunk, others.add_(own_shard), slice(-1, None))
 
-    def _quantize_with_residuals(self, chunk: Chunk, tiles: Tensor, shards: slice) -> Tensor:
+    def _quantize_with_residuals(self, chunk: GradientChunk, tiles: Tensor, shards: slice) -> Tensor:
         state = [
             kept[chunk][shards].flatten(0, 1) for kept in (self._residuals, self._norms) if chunk in kept
         ]
@@ -250,7 +252,7 @@ class Reduction:
         rest = {key: flat.get(key, x) for key, x in residuals.items() if parse_norms_key(key) not in flat}
         return {name: residual for name, residual in rest.items() if name not in flat or residual.any()}
 
-    def _load_quantization_block_norms(self, saved: Mapping[str, Tensor]) -> None:
+    def _load_quantization_block_norms(self, saved_norms: Mapping[str, Tensor]) -> None:
         """Restore the saved gradient norm of each tile (a block that is quantized together). Where the
         checkpoint was tiled differently, use the norm of the tile's residual instead.
         """
@@ -258,8 +260,8 @@ class Reduction:
             estimate = torch.linalg.vector_norm(self._residuals[chunk], dim=(2, 3), keepdim=True)
             norms = self._expand_to_chunk_layout(estimate)
             for key, part in _split_norms_by_parameter(chunk, norms).items():
-                if key in saved:
-                    part.copy_(saved[key])
+                if key in saved_norms:
+                    part.copy_(saved_norms[key])
             own.copy_(self._swap_own_and_last_shard(norms[self._position.local]))
 
     def _expand_to_chunk_layout(self, local_state: Tensor) -> Tensor:
@@ -276,7 +278,7 @@ class Reduction:
         return shards[order]
 
 
-def _split_norms_by_parameter(chunk: Chunk, norms: Tensor) -> dict[str, Tensor]:
+def _split_norms_by_parameter(chunk: GradientChunk, norms: Tensor) -> dict[str, Tensor]:
     """Return a gradient chunk's norms, one per quantization block, as views by checkpoint key.
 
     Each slice of a parameter gets one key. It includes the slice's position in the chunk, since that can
@@ -308,14 +310,14 @@ class SimulatedAllReduce:
         parameters: named tensors ``[W, *shape]``, in the model's order.
 
     Attributes:
-        workers: each worker's :class:`Reduction`.
+        workers: each worker's :class:`QuantizedReducer`.
     """
 
     def __init__(self, code: str, parameters: Iterable[tuple[str, Tensor]]) -> None:
         named = list(parameters)[::-1]
         shapes, like = {name: tensor.shape[1:] for name, tensor in named}, named[0][1]
         self.workers = [
-            Reduction(shapes, get_bits_per_element(code), WorkerPosition(w, len(like)), like.device)
+            QuantizedReducer(shapes, get_bits_per_element(code), WorkerPosition(w, len(like)), like.device)
             for w in range(len(like))
         ]
 
@@ -325,7 +327,7 @@ class SimulatedAllReduce:
         rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
         for chunk in self.workers[0].chunks:
             simulate_collectives(
-                [worker.steps(chunk, own) for worker, own in zip(self.workers, rows, strict=True)]
+                [worker.iter_collectives(chunk, own) for worker, own in zip(self.workers, rows, strict=True)]
             )
         for worker in self.workers:
             worker.end_step(worker.checksum)

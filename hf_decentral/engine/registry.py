@@ -25,12 +25,12 @@ _serial = count()
 _handles: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 
-def register(handle: Any) -> None:
+def register_handle(handle: Any) -> None:
     """Add a :class:`Gossip` handle to this process's registry, without keeping it alive."""
     _handles[handle] = next(_serial)
 
 
-def unregister(handle: Any) -> None:
+def unregister_handle(handle: Any) -> None:
     """Remove a :class:`Gossip` handle from this process's registry."""
     _handles.pop(handle, None)
 

@@ -24,7 +24,7 @@ from hf_decentral.transport.combine import HALF_DTYPES
 SKETCH_WIDTH = 256
 
 
-class ConsensusSchedule:
+class AdaptiveGossipSchedule:
     """Decides in each step whether the workers gossip, from an estimate of how far their parameters are apart
     (the consensus distance).
 
@@ -72,14 +72,14 @@ class ConsensusSchedule:
 
     @torch.no_grad()
     def start_distance_estimate(
-        self, flat_buckets: Sequence[Tensor], step: int, copies: Sequence[int] = ()
+        self, flat_buckets: Sequence[Tensor], step: int, replica_counts: Sequence[int] = ()
     ) -> None:
         """Start estimating the consensus distance in the background, from this process's flat parameter
         buckets, each ``[local workers, elements]``.
 
         Args:
             step: the step whose round has just begun.
-            copies: how many processes of this worker hold each bucket; one by default.
+            replica_counts: how many processes of this worker hold each bucket; one by default.
         """
         if not flat_buckets:
             return
@@ -90,9 +90,9 @@ class ConsensusSchedule:
             )
         sketch = self._sketch.zero_()
         for number, (x, count) in enumerate(
-            zip(flat_buckets, copies or [1] * len(flat_buckets), strict=True)
+            zip(flat_buckets, replica_counts or [1] * len(flat_buckets), strict=True)
         ):
-            self._sketcher.add(x, number, sketch[:, :SKETCH_WIDTH], count**-0.5)
+            self._sketcher.add_to_sketch(x, number, sketch[:, :SKETCH_WIDTH], count**-0.5)
         sketch[:, SKETCH_WIDTH] = sketch[:, :SKETCH_WIDTH].square().sum(1)
         self._pending = self._transport.start(Send(self._mean, sketch), step, len(flat_buckets))
 
@@ -101,14 +101,14 @@ class ConsensusSchedule:
         if self._pending is not None:
             self._pending.settle()
 
-    def state_dict(self, step: int, combined: bool) -> dict[str, Any]:
+    def state_dict(self, step: int, is_averaged: bool) -> dict[str, Any]:
         """Return the number of gossip rounds so far and the estimated distance between workers, for a
         checkpoint.
 
-        ``combined`` tells whether the averaging of ``step`` is already applied. If not, the values from
+        ``is_averaged`` tells whether the averaging of ``step`` is already applied. If not, the values from
         before that step are saved, so that a resumed run makes the same decision.
         """
-        again = not combined and step == self._step
+        again = not is_averaged and step == self._step
         begun, distance = self._before if again else (self._rounds_begun, self.distance)
         return {"rounds": begun, "distance": distance}
 
@@ -139,7 +139,7 @@ class RandomProjection:
     def __init__(self) -> None:
         self._signs: dict[int, Tensor] = {}
 
-    def add(self, x: Tensor, tensor_index: int, sketch: Tensor, factor: float) -> None:
+    def add_to_sketch(self, x: Tensor, tensor_index: int, sketch: Tensor, factor: float) -> None:
         """Add ``factor`` times the short random projection of flat parameters ``x`` to ``sketch``.
 
         ``x`` is ``[workers, elements]`` and ``sketch`` is ``[workers, SKETCH_WIDTH]``. ``tensor_index`` seeds

@@ -31,16 +31,16 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hf_decentral.averaging import rules
-from hf_decentral.averaging.base import Plan
+from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry, stopping
-from hf_decentral.engine.bucket import Bucket, Buckets, BucketTransfer
+from hf_decentral.engine.bucket import Bucket, BucketTransfer, ParameterBuckets
 from hf_decentral.engine.checks import Describe, check_parameters
-from hf_decentral.engine.gradients import LearningRates, correct_gradients
+from hf_decentral.engine.gradients import BucketLearningRates, correct_gradients
 from hf_decentral.engine.handshake import broadcast_from_first_worker, build_on_all_ranks, describe_parameters
-from hf_decentral.engine.method_state import AveragingStates, WeightLoadDetector
-from hf_decentral.engine.parameters import get_params, get_trainable_params, reshard
+from hf_decentral.engine.method_state import PerBucketAveragingStates, WeightLoadDetector
+from hf_decentral.engine.parameters import get_params, get_trainable_params, reshard_fsdp_modules
 from hf_decentral.engine.plan import make_overlap_error
-from hf_decentral.engine.schedule import ConsensusSchedule
+from hf_decentral.engine.schedule import AdaptiveGossipSchedule
 from hf_decentral.errors import LaunchError, ParameterError, PeerLost
 from hf_decentral.rounds import Order, Round
 from hf_decentral.transport import Processes, Transport
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
 
 
-class ExchangePhase(Enum):
+class GossipExchangeStatus(Enum):
     """How far the current step's gossip exchange has got: not started, in flight, or applied."""
 
     READY = "the round has not begun"
@@ -82,7 +82,7 @@ class GossipStep:
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
     """
 
-    def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: Plan) -> None:
+    def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: GossipPlan) -> None:
         self.optimizer, self.transport, self.describe_parameter = optimizer, transport, name
         self.step = self.skipped = 0
         self.overflowed = False
@@ -91,9 +91,9 @@ class GossipStep:
         self.lost: PeerLost | None = None
         self.gave_up: int | None = None
         self.waiting_since: float | None = None
-        self._rates = LearningRates(optimizer)
-        self._phase = ExchangePhase.READY
-        self._buckets: Buckets | None = None
+        self._rates = BucketLearningRates(optimizer)
+        self._phase = GossipExchangeStatus.READY
+        self._buckets: ParameterBuckets | None = None
         self._checked: list[Tensor] | None = None  # what required gradients when the buckets last matched
         self._synchronized: dict[int, Tensor] = {}
         self._to_resend: dict[int, dict[str, Any]] = {}  # in flight in a loaded checkpoint, by bucket
@@ -101,19 +101,21 @@ class GossipStep:
         self._fsdp_modules: list[FSDPModule] = []
         self.set_plan(plan)
 
-    def set_plan(self, plan: Plan) -> None:
+    def set_plan(self, plan: GossipPlan) -> None:
         """Replace the gossip settings (topology, averaging method, and when in a step to average) without
         communicating. During training call ``attach.replan`` instead, which also synchronizes the workers.
         """
         self.plan = plan
         self._is_alone = self.workers == 1 and not plan.method.single
-        self._schedule = ConsensusSchedule(plan.topology, self.transport) if plan.topology.least else None
+        self._schedule = (
+            AdaptiveGossipSchedule(plan.topology, self.transport) if plan.topology.least else None
+        )
         # One period of rounds by rule, so that a step only looks its round up.
         plans = {0: plan, **plan.others}
         self._periods = {rule: own.topology.rounds() for rule, own in plans.items() if own.topology.period}
         # A round may start late or be dropped, unless its start changes the weights or the schedule.
         self._can_stop_early = not any(own.method.scales or own.topology.least for own in plans.values())
-        self._states = AveragingStates(plan, self.transport.local)
+        self._states = PerBucketAveragingStates(plan, self.transport.local)
         self._loads: WeightLoadDetector | None = None
         if self._buckets is not None:
             self._states.prepare(self._buckets)
@@ -138,7 +140,7 @@ class GossipStep:
         if self._is_alone:
             return
         self._resume_after_load()
-        stale = self.plan.order is Order.AWC and self._phase is not ExchangePhase.COMBINED
+        stale = self.plan.order is Order.AWC and self._phase is not GossipExchangeStatus.COMBINED
         if self.plan.order is not Order.ATC:
             self.average()
         buckets = self._update_buckets()
@@ -150,7 +152,7 @@ class GossipStep:
         if self._is_alone or self._suspended:
             return
         with torch.inference_mode(False), torch.no_grad():  # training reuses the buffers created here
-            if self._phase is ExchangePhase.READY:
+            if self._phase is GossipExchangeStatus.READY:
                 self._update_buckets()
                 self.begin(self.step)
             self.combine()
@@ -163,12 +165,12 @@ class GossipStep:
             self.step += 1
         elif self.plan.order is Order.ATC:
             if self.plan.extra_delay:  # apply a delayed round first, since the next may begin in this step
-                self._phase = ExchangePhase.IN_FLIGHT
+                self._phase = GossipExchangeStatus.IN_FLIGHT
                 self.combine()
             self.begin(self.step)
             self.combine()
             self.step += 1
-            self._phase = ExchangePhase.READY
+            self._phase = GossipExchangeStatus.READY
         else:
             self.begin(self.step + 1)
 
@@ -194,14 +196,14 @@ class GossipStep:
         Raises:
             PeerLost: a neighbour sent nothing within the deadline.
         """
-        if self._phase is not ExchangePhase.IN_FLIGHT:
+        if self._phase is not GossipExchangeStatus.IN_FLIGHT:
             return
         plan, buckets, states = self.plan, self._buckets or (), self._states.states
         with torch.inference_mode(False), torch.no_grad():
             if plan.method.informed and plan.order is Order.AWC:  # the round began with an older rate
                 for index, bucket in enumerate(buckets):
                     states[index].local.rate = self._rates.get_learning_rate(bucket, index, self.step)
-            reshard(self._fsdp_modules)
+            reshard_fsdp_modules(self._fsdp_modules)
             due = [
                 b
                 for b in buckets
@@ -211,10 +213,10 @@ class GossipStep:
             with self._handle_peer_lost():
                 for bucket, state in zip(buckets, states, strict=True):
                     if bucket.transfer is not None and bucket in due:
-                        bucket.apply(bucket.transfer, state, plan.method.land)
+                        bucket.apply_average(bucket.transfer, state, plan.method.land)
                 if self._schedule is not None:
                     self._schedule.wait_for_distance_estimate()
-        self._phase = ExchangePhase.COMBINED
+        self._phase = GossipExchangeStatus.COMBINED
 
     def begin(self, step: int) -> None:
         """Start sending the parameters to this worker's neighbours of ``step``, without waiting."""
@@ -228,7 +230,7 @@ class GossipStep:
                 self._schedule.start_distance_estimate(
                     [b.x for b in buckets], step, [b.copies for b in buckets]
                 )
-        self.step, self._phase = step, ExchangePhase.IN_FLIGHT
+        self.step, self._phase = step, GossipExchangeStatus.IN_FLIGHT
 
     def _get_gossip_round(self, rule: int, step: int) -> Round:
         """Return who averages with whom in a step, for the parameters under the averaging rule with the
@@ -280,8 +282,8 @@ class GossipStep:
         for bucket in self._buckets or ():
             bucket.transfer = None
         self._to_resend.clear()
-        if self._phase is ExchangePhase.IN_FLIGHT:
-            self._phase = ExchangePhase.READY
+        if self._phase is GossipExchangeStatus.IN_FLIGHT:
+            self._phase = GossipExchangeStatus.READY
 
     def _resume_after_load(self) -> None:
         """Resume gossip after a checkpoint or weights were loaded: resend the exchanges that were pending at
@@ -296,15 +298,15 @@ class GossipStep:
                 if index in self._to_resend and self.plan.order is Order.ATC:
                     self._send_bucket(bucket, index, self.step)
                 if index in replaced and method.restart is not None:
-                    loaded, state = bucket.values(), self._states.states[index]
+                    loaded, state = bucket.flatten_params(), self._states.states[index]
                     if bucket.transfer is not None:  # complete it, so that all workers count the same rounds
-                        bucket.apply(bucket.transfer, state, method.land)
+                        bucket.apply_average(bucket.transfer, state, method.land)
                         bucket.copy_to_params(loaded)
                     method.restart(loaded, state)
 
     # ---- which parameters are exchanged ----
 
-    def _update_buckets(self) -> Buckets:
+    def _update_buckets(self) -> ParameterBuckets:
         """Return the parameter buckets, after rebuilding them if parameters were added, frozen or changed.
         Rebuilding is collective.
         """
@@ -322,7 +324,7 @@ class GossipStep:
         self._checked = current
         return buckets
 
-    def _build_buckets(self, params: list[Tensor]) -> Buckets:
+    def _build_buckets(self, params: list[Tensor]) -> ParameterBuckets:
         """Return new buckets for these parameters. Collective.
 
         Added parameters get worker 0's values and removed ones the mean, so that all workers keep one model.
@@ -347,7 +349,7 @@ class GossipStep:
                 consensus.average_(p, transport)
             states.clear()
         with torch.inference_mode(False), torch.no_grad():
-            buckets = Buckets(params, stack, self.plan.bucket_mb, len(transport.shard_group))
+            buckets = ParameterBuckets(params, stack, self.plan.bucket_mb, len(transport.shard_group))
         # A method may refuse the shards of only one process.
         build_on_all_ranks(transport, partial(states.prepare, buckets), lambda _: ())
         return buckets
@@ -357,7 +359,9 @@ class GossipStep:
         including new ones, and mark each with its rule.
         """
         if self.named is not None:
-            reshard(self._fsdp_modules)  # otherwise the model holds other tensors than the optimizer
+            reshard_fsdp_modules(
+                self._fsdp_modules
+            )  # otherwise the model holds other tensors than the optimizer
             assign_rules(self.optimizer, self.named, self.plan.rules)
 
     def invalidate_parameter_cache(self) -> None:
@@ -454,5 +458,5 @@ def assign_rules(
     own = get_params(optimizer)
     trained = [set(map(id, get_params(handle.optimizer))) for handle in registry.list_handles()]
     others = [params for params in trained if params.isdisjoint(map(id, own))]
-    rules.apply_rules(model, own, averaging_rules, set().union(*others))
+    rules.tag_tensors_with_rules(model, own, averaging_rules, set().union(*others))
     registry.notify_rules_changed()

@@ -24,7 +24,7 @@ from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
 
 
-class SwitchHandler(GossipHandler, AllReduceHandler):
+class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
     """Synchronizes workers by gossip for the first ``switch_step`` steps, then averages their weights and
     optimizer state once and continues with All-Reduce of gradients.
 
@@ -108,7 +108,7 @@ def build_gossip_phase(first: str, begins: int, workers: int, hosts: Hosts = Non
     """Return a topology that gossips on the topology named ``first`` for ``begins`` steps, and exchanges
     nothing afterwards, when All-Reduce takes over.
     """
-    idle = Topology.cycle("allreduce", [Round.identity(workers)])
+    idle = Topology.from_rounds("allreduce", [Round.identity(workers)])
     return topology.then(topology.build(first, workers, hosts), begins, idle)
 
 

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.engine.parameters import get_trainable_params, to_local
-from hf_decentral.transport.link_test import Link
+from hf_decentral.transport.link_test import LinkBandwidth
 
 _RECENT_STEPS = 256
 
@@ -80,12 +80,12 @@ class StepStatistics:
     def __init__(self) -> None:
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False
-        self.link: Link | None = None
+        self.link: LinkBandwidth | None = None
         self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}
-        self.restart()
+        self.reset()
 
-    def restart(self) -> None:
+    def reset(self) -> None:
         """Reset the step count, times and traffic to zero."""
         self._totals, self._ddp_bytes, self._stepping = TrainingTotals(), 0.0, False
         self._first_optimizer_id = 0
@@ -138,7 +138,7 @@ class StepStatistics:
             totals.waited_seconds += waited
             self._computing.append(max(0.0, seconds - waited))
 
-    def totals(self) -> TrainingTotals:
-        """Return the steps, seconds and bytes accumulated since the last :meth:`restart`."""
+    def get_totals(self) -> TrainingTotals:
+        """Return the steps, seconds and bytes accumulated since the last :meth:`reset`."""
         self._totals.compute_seconds = statistics.median(self._computing) if self._computing else 0.0
         return self._totals

@@ -21,12 +21,12 @@ _ESSENTIAL = (
 )
 
 
-def copy_bundled_files(folder: Path, everything: bool, force: bool) -> dict[str, list[str]]:
+def copy_bundled_files(folder: Path, include_research: bool, force: bool) -> dict[str, list[str]]:
     """Copy the scripts, recipes and launch files that ship with the package into ``folder``, and return their
     names under the keys ``copied``, ``unchanged`` and ``kept``.
 
     Args:
-        everything: also copy the research scripts and the other examples.
+        include_research: also copy the research scripts and the other examples.
         force: overwrite files that differ, instead of keeping them.
     """
     if folder.exists() and not folder.is_dir():
@@ -34,7 +34,7 @@ def copy_bundled_files(folder: Path, everything: bool, force: bool) -> dict[str,
     result: dict[str, list[str]] = {"copied": [], "unchanged": [], "kept": []}
     for name, source in _find_bundled_files().items():
         # A research script from an earlier init is still compared, and updated by --force.
-        if everything or name.startswith(_ESSENTIAL) or (folder / name).exists():
+        if include_research or name.startswith(_ESSENTIAL) or (folder / name).exists():
             result[_copy_file(source, folder / name, force)].append(name)
     return result
 

@@ -35,7 +35,7 @@ class TrainingVariant:
     flags: Flags = field(default_factory=dict)
 
     @property
-    def trains(self) -> bool:
+    def trains_model(self) -> bool:
         """Whether this variant trains the model; if not, it only evaluates it, and one seed is enough."""
         return not self.flags.get("eval_only")
 

@@ -52,7 +52,7 @@ def get_final_validation_loss(baseline: FinishedRun) -> float | None:
     return loss
 
 
-def compare(runs: Sequence[FinishedRun | MethodRuns]) -> None:
+def add_time_to_baseline_loss(runs: Sequence[FinishedRun | MethodRuns]) -> None:
     """Add to each run's summary the time it took to reach the baseline's final loss
     (``seconds_to_baseline_loss``).
 
@@ -80,7 +80,7 @@ def ties_with_baseline(method: MethodRuns, baseline: MethodRuns) -> bool:
 
 
 def _compute_loss_gaps_by_seed(method: MethodRuns, baseline: MethodRuns) -> list[float]:
-    pairs = zip(method.values("val_loss"), baseline.values("val_loss"), strict=False)
+    pairs = zip(method.get_seed_values("val_loss"), baseline.get_seed_values("val_loss"), strict=False)
     return [loss / target - 1 for loss, target in pairs if target]
 
 
@@ -96,7 +96,7 @@ def describe_outcomes(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
         gap = 0 if ties_with_baseline(method, baseline) else compute_loss_gap(method, baseline)
         return math.inf if gap is None else gap, method.mean("seconds") or 0
 
-    trained = [method for method in others if method.runs[0].trained]
+    trained = [method for method in others if method.runs[0].was_trained]
     return [
         f"{method.label} {_describe_result_vs_baseline(method, baseline)}"
         for method in sorted(trained, key=sort_key)
@@ -153,7 +153,7 @@ def describe_similar_cluster(baseline: MethodRuns, bits_per_second: float) -> st
     """
     sent, seconds = baseline.mean("sent_bytes"), baseline.mean("seconds")
     workers = baseline.runs[0].get("workers")
-    if baseline.runs[0].communication != "allreduce" or not (sent and seconds and workers):
+    if baseline.runs[0].topology_and_averaging != "allreduce" or not (sent and seconds and workers):
         return None
     share = 8 * sent / bits_per_second / seconds
     if not 0.05 < share < 0.95:
@@ -190,7 +190,7 @@ def add_transfer_time(run: FinishedRun, bits_per_second: float) -> None:
     def transfer_seconds(line: dict[str, Any]) -> float:
         return 8 * float(line["sent_bytes"]) / bits_per_second
 
-    if not run.trained:
+    if not run.was_trained:
         return
     run.summary["measured_seconds"] = run.summary["seconds"]
     for line in (run.summary, *run.metrics):

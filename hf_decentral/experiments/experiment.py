@@ -87,7 +87,7 @@ class Experiment:
                     "the comparison sets this flag for each run",
                     f"use {instead}, before the `--`",
                 )
-        trains = [catalog.get_variant(name).trains for name in self.variants]
+        trains = [catalog.get_variant(name).trains_model for name in self.variants]
         if not trains[0] or (self.task != "translation" and not all(trains)):
             expected = "'untouched' only for translation, and after the baseline"
             raise out_of_range("--variants", ",".join(self.variants), expected, "move it or leave it out")
@@ -114,7 +114,7 @@ class Experiment:
                 "runs are compared on validation and test pairs",
                 "give --data a folder with these splits, or add: -- --validation_file FILE",
             )
-        if self.defaults.needs_data and not any(map(values.get, DATA_FLAGS)):
+        if self.size_preset.needs_data and not any(map(values.get, DATA_FLAGS)):
             raise DataError(
                 f"--size {self.size} was given without data",
                 "the bundled sample is only large enough for --size tiny",
@@ -122,14 +122,14 @@ class Experiment:
             )
 
     @property
-    def defaults(self) -> catalog.ModelSizePreset:
+    def size_preset(self) -> catalog.ModelSizePreset:
         """The default recipe, training methods and worker count for this task and model size."""
         return catalog.TASKS[self.task].sizes[self.size]
 
     @property
     def recipe_file(self) -> Path:
         """The recipe file that all runs use."""
-        return self.recipe or catalog.find_bundled_file("scripts", f"recipes/{self.defaults.recipe}")
+        return self.recipe or catalog.find_bundled_file("scripts", f"recipes/{self.size_preset.recipe}")
 
     @cached_property
     def recipe_values(self) -> dict[str, Any]:
@@ -138,22 +138,22 @@ class Experiment:
 
         return read_launch_file(self.recipe_file, "--recipe")
 
-    def jobs(self, computed: bool = False) -> list[TrainingJob]:
+    def list_jobs(self, estimated_times: bool = False) -> list[TrainingJob]:
         """Return the experiment's training runs in order: all methods with the first seed, then with the
         next.
 
         Args:
-            computed: whether the slow link is estimated rather than emulated. If so, a run's time limit also
+            estimated_times: whether the slow link is estimated rather than emulated. If so, a run's time limit also
                 counts the time that its sent bytes would take on that link.
         """
         jobs = []
         limit: Flags = {}
         if self.seconds is not None:
-            limit = {"max_seconds": self.seconds, **({"assumed_link": self.link} if computed else {})}
+            limit = {"max_seconds": self.seconds, **({"assumed_link": self.link} if estimated_times else {})}
         for number, seed in enumerate(self.seeds):
             for name in self.variants:
                 folder = re.sub(r"[^\w.]", "_", name) + (f"-seed{seed}" if number else "")
-                if number == 0 or catalog.get_variant(name).trains:
+                if number == 0 or catalog.get_variant(name).trains_model:
                     flags = {**self._merge_variant_flags(name), **limit, "seed": seed}
                     jobs.append(TrainingJob(name, self.output_dir / folder, flags))
         return jobs
@@ -166,10 +166,14 @@ class Experiment:
         flags = {**self.flags, **variant.flags, **self.variant_flags.get(name, {})}
         if self.recipe is None:
             accumulates = variant.topology != "allreduce" and "accum" in flags.get("optim", "accumadam")
-            flags = {**self.defaults.flags, **(self.defaults.gossip_flags if accumulates else {}), **flags}
+            flags = {
+                **self.size_preset.flags,
+                **(self.size_preset.gossip_flags if accumulates else {}),
+                **flags,
+            }
         return {**flags, "topology": variant.topology, "averaging": variant.averaging}
 
-    def script_command(self, job: TrainingJob) -> list[str]:
+    def build_script_command(self, job: TrainingJob) -> list[str]:
         """Return the script and its arguments, to be appended to a launcher's command."""
         command = [str(catalog.find_bundled_file("scripts", catalog.TASKS[self.task].script))]
         for name, value in {"recipe": self.recipe_file, **job.flags, "output_dir": job.folder}.items():

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hf_decentral.bench import launch
-from hf_decentral.bench.namespaces import Namespaces, UserNamespaces
+from hf_decentral.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts
 from hf_decentral.errors import LaunchError
 from hf_decentral.experiments.catalog import find_bundled_file
 
@@ -82,7 +82,7 @@ def _build_unset_env_prefix() -> list[str]:
     return ["env", *(f"--unset={name}" for name in os.environ if name.startswith("DECENTRAL_"))]
 
 
-def emulate_hosts(stack: ExitStack, link: str, workers: int) -> Namespaces:
+def emulate_hosts(stack: ExitStack, link: str, workers: int) -> NamespaceHosts:
     """Create one rate-limited network namespace per worker, to emulate hosts on a slow network until
     ``stack`` closes. Without root, a user namespace is used.
 
@@ -90,8 +90,8 @@ def emulate_hosts(stack: ExitStack, link: str, workers: int) -> Namespaces:
         LaunchError: this machine allows neither.
     """
     with suppress(LaunchError):
-        return stack.enter_context(Namespaces([link] * workers))
-    return stack.enter_context(UserNamespaces([link] * workers))
+        return stack.enter_context(NamespaceHosts([link] * workers))
+    return stack.enter_context(RootlessNamespaceHosts([link] * workers))
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ class LocalLauncher:
 
     workers: int
     gpus: bool = False
-    emulated: Namespaces | None = None
+    emulated: NamespaceHosts | None = None
     save_on_signal: bool = True
 
     @property
@@ -110,7 +110,7 @@ class LocalLauncher:
             return f"CPUs with an emulated network of {self.emulated.rates[0]}"
         return f"the {'GPUs' if self.gpus else 'CPUs'} of one machine"
 
-    def command(self, script: Sequence[str]) -> list[str]:
+    def build_command(self, script: Sequence[str]) -> list[str]:
         """Return the command line that launches a training script; with emulated hosts, each worker runs it
         separately.
         """
@@ -132,13 +132,13 @@ class LocalLauncher:
             LaunchError: it failed; the message has the end of the log.
         """
         if self.emulated is None:
-            _run_with_log_file(self.command(script), log)
+            _run_with_log_file(self.build_command(script), log)
             return
         log.touch()
         start = log.stat().st_size
         try:
             launch.run_workers(
-                self.emulated, 1, ["sh", "-c", 'exec "$@" >>"$0" 2>&1', str(log), *self.command(script)]
+                self.emulated, 1, ["sh", "-c", 'exec "$@" >>"$0" 2>&1', str(log), *self.build_command(script)]
             )
         except LaunchError as error:
             raise _make_launch_error(str(error).splitlines()[0].rstrip(".").lower(), log, start) from error

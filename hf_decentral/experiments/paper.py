@@ -94,8 +94,8 @@ def match_published_results(methods: Sequence[MethodRuns]) -> list[tuple[MethodR
         (method, figure)
         for figure in PUBLISHED[methods[0].runs[0].task].figures
         for method in methods
-        if (run := method.runs[0]).trained
-        and run.communication == figure.topology
+        if (run := method.runs[0]).was_trained
+        and run.topology_and_averaging == figure.topology
         and _get_optimizer_family(str(run.get("optim"))) == _get_optimizer_family(figure.optim)
         and (figure.metric != "seconds" or _matches_paper_model_and_steps(run))
     ]

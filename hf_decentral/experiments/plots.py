@@ -16,23 +16,23 @@ Style = dict[str, str]
 
 
 def plot_comparison(
-    runs: Sequence[FinishedRun | MethodRuns], path: Path, about: str = "", computed: bool = False
+    runs: Sequence[FinishedRun | MethodRuns], path: Path, setup_text: str = "", estimated_times: bool = False
 ) -> None:
     """Plot the validation loss curves of compared runs, one per seed, and title the plot with how the best
     method compares with the baseline.
 
     Args:
-        runs: runs that were passed through :func:`hf_decentral.experiments.compare.compare`.
+        runs: runs that were passed through :func:`hf_decentral.experiments.compare.add_time_to_baseline_loss`.
         path: the image file to write.
-        about: the shared setup, shown as a caption.
-        computed: whether to label the times as estimated from the bytes sent, rather than measured.
+        setup_text: the shared setup, shown as a caption.
+        estimated_times: whether to label the times as estimated from the bytes sent, rather than measured.
 
     Raises:
         SettingsError: matplotlib is not installed, or the file cannot be written.
     """
     methods = wrap_as_method_runs(runs)
     styles = _choose_line_styles(methods)
-    scores = [key for key in ("bleu", "meteor") if any(method.values(key) for method in methods)]
+    scores = [key for key in ("bleu", "meteor") if any(method.get_seed_values(key) for method in methods)]
     figure = pictures.create_figure(12, 5.6 if scores else 5.2)
     axes = figure.subplot_mosaic([["seconds", key] for key in scores or ["tokens"]], width_ratios=(2, 1))
     by_seconds = axes["seconds"]
@@ -40,7 +40,7 @@ def plot_comparison(
     for run in methods[0].runs:
         if (target := get_final_validation_loss(run)) is not None:
             by_seconds.axhline(target, color=styles[0]["color"], linewidth=0.8, linestyle=":")
-    xlabel = "seconds of training" + (" (computed)" if computed else "")
+    xlabel = "seconds of training" + (" (computed)" if estimated_times else "")
     by_seconds.set(xlabel=xlabel, ylabel="validation loss", xlim=(0, 1.04 * by_seconds.get_xlim()[1]))
     pictures.label_line_ends(by_seconds, lines, size=10)
     for key in scores:
@@ -53,13 +53,16 @@ def plot_comparison(
     figure.suptitle(
         textwrap.fill("".join(describe_outcomes(methods)[:1]), 110), fontweight="bold", parse_math=False
     )
-    figure.supxlabel(about, fontsize=10, color="0.3", parse_math=False)
+    figure.supxlabel(setup_text, fontsize=10, color="0.3", parse_math=False)
     pictures.save(figure, path)
 
 
 def _choose_line_styles(methods: Sequence[MethodRuns]) -> list[Style]:
     """Return each method's colour, by topology and averaging, and a line style for equal colours."""
-    names = [method.runs[0].communication if method.runs[0].trained else "untouched" for method in methods]
+    names = [
+        method.runs[0].topology_and_averaging if method.runs[0].was_trained else "untouched"
+        for method in methods
+    ]
     colours = pictures.assign_colours(names)
     return [
         {"color": colours[name], "linestyle": ("-", "--", ":", "-.")[names[:number].count(name) % 4]}
@@ -85,7 +88,7 @@ def _draw_loss_curves(axes: Any, x: str, methods: Sequence[MethodRuns], styles: 
 def _format_curve_label(method: MethodRuns) -> str:
     """Return a curve's label: the method with its final loss and time."""
     loss, seconds = method.mean("val_loss"), method.mean("seconds")
-    if loss is None or not seconds or not method.runs[0].trained:
+    if loss is None or not seconds or not method.runs[0].was_trained:
         return method.label
     return f"{method.label}: {loss:.3f} in {format_duration(seconds)}"
 
@@ -93,7 +96,7 @@ def _format_curve_label(method: MethodRuns) -> str:
 def _draw_score_bars(axes: Any, key: str, methods: Sequence[MethodRuns], styles: Sequence[Style]) -> None:
     """Draw one bar per method for a translation score."""
     for place, (method, style) in enumerate(zip(methods, styles, strict=True)):
-        bar = axes.barh(place, method.mean(key) or 0, xerr=method.sd(key), color=style["color"])
+        bar = axes.barh(place, method.mean(key) or 0, xerr=method.std(key), color=style["color"])
         axes.bar_label(bar, [format_cell(method, key)], padding=3, fontsize=8)
     axes.set_yticks(range(len(methods)), [method.label for method in methods], fontsize=9, parse_math=False)
     axes.invert_yaxis()

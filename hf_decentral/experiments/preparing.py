@@ -26,7 +26,7 @@ _REPORT_SECONDS = 60.0
 
 
 @contextmanager
-def preparing(timeout: float) -> Iterator[None]:
+def wait_for_data_preparation(timeout: float) -> Iterator[None]:
     """Return a context for loading data that waits on exit until all ranks have finished it, however long
     they take. The block must contain no collective.
 

@@ -14,8 +14,8 @@ from rich.console import Console
 from hf_decentral.errors import DataError
 from hf_decentral.experiments import paper, plots, tables
 from hf_decentral.experiments.compare import (
+    add_time_to_baseline_loss,
     add_transfer_time,
-    compare,
     describe_outcomes,
     describe_similar_cluster,
     list_setup_mismatches,
@@ -31,7 +31,7 @@ Group = tuple[str, Sequence[Path]]
 
 
 @dataclass
-class Comparison:
+class MethodComparison:
     """The results of several methods on one task, with the baseline first.
 
     Attributes:
@@ -59,14 +59,14 @@ class Comparison:
         rate = bits_per_second(self.link)
         return describe_similar_cluster(self.methods[0], rate) if rate else None
 
-    def show(self, console: Console) -> None:
+    def print_tables(self, console: Console) -> None:
         """Print tables, conclusions and warnings."""
         computed = self.computed_link is not None
         console.print(tables.build_comparison_table(self.methods, computed))
         lines = describe_outcomes(self.methods)
         if self.similar_cluster_note:
             lines.append(self.similar_cluster_note)
-        if any(method.values("bleu_p_value") for method in self.methods):
+        if any(method.get_seed_values("bleu_p_value") for method in self.methods):
             lines.append(f"p: paired bootstrap, {RESAMPLES:,} resamples, per seed; below 0.05 is significant")
         if computed:
             lines.append(
@@ -88,7 +88,7 @@ class Comparison:
         about = "\n".join(filter(None, (setup, self.similar_cluster_note)))
         if self.mismatches:
             about = "Warning: these runs differ in model, tokenizer or data"
-        plots.plot_comparison(self.methods, path, about, computed=self.computed_link is not None)
+        plots.plot_comparison(self.methods, path, about, estimated_times=self.computed_link is not None)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the comparison as a JSON-serializable dict."""
@@ -116,13 +116,13 @@ def _collect_metric_statistics(method: MethodRuns) -> dict[str, Any]:
     for key, row in tables.ROWS.items():
         values = [run.get(key) for run in method.runs]
         if row.averaged:
-            content[key] = {"mean": method.mean(key), "sd": method.sd(key), "values": values}
+            content[key] = {"mean": method.mean(key), "sd": method.std(key), "values": values}
         elif key.endswith("p_value") or key == "seed":
             content[key] = values
     return content
 
 
-def compare_run_folders(groups: Sequence[Group], computed_link: str | None = None) -> Comparison:
+def compare_run_folders(groups: Sequence[Group], computed_link: str | None = None) -> MethodComparison:
     """Read each method's run folders, and return their comparison with the first method (the baseline), seed
     by seed.
     """
@@ -130,7 +130,7 @@ def compare_run_folders(groups: Sequence[Group], computed_link: str | None = Non
     if rate := bits_per_second(computed_link or "none"):
         for run in (run for method in methods for run in method.runs):
             add_transfer_time(run, rate)
-    compare(methods)
+    add_time_to_baseline_loss(methods)
     different, notes = [], []
     for method, (_, folders) in zip(methods[1:], groups[1:], strict=True):
         pairs = zip(method.runs, folders, methods[0].runs, groups[0][1], strict=False)
@@ -143,7 +143,9 @@ def compare_run_folders(groups: Sequence[Group], computed_link: str | None = Non
         notes.append(
             f"METEOR is missing for {lacking}: no WordNet was found (python -m nltk.downloader wordnet)"
         )
-    return Comparison(methods, list(dict.fromkeys(different)), list(dict.fromkeys(notes)), computed_link)
+    return MethodComparison(
+        methods, list(dict.fromkeys(different)), list(dict.fromkeys(notes)), computed_link
+    )
 
 
 def write_experiment_index(
@@ -157,7 +159,7 @@ def write_experiment_index(
     write_json(folder / INDEX, {"about": about, **links, "with_paper": with_paper, "methods": methods})
 
 
-def load_comparison(folders: Sequence[Path]) -> Comparison:
+def load_comparison(folders: Sequence[Path]) -> MethodComparison:
     """Compare run folders, the baseline first, or the runs in one output folder of ``reproduce`` or ``demo``.
 
     Raises:
@@ -170,7 +172,7 @@ def load_comparison(folders: Sequence[Path]) -> Comparison:
     return compare_run_folders([(os.path.relpath(folder, parent), [folder]) for folder in folders])
 
 
-def _load_experiment(folder: Path) -> Comparison:
+def _load_experiment(folder: Path) -> MethodComparison:
     try:
         index = json.loads((folder / INDEX).read_text(encoding="utf-8"))
         groups = [(method["label"], [folder / run for run in method["runs"]]) for method in index["methods"]]

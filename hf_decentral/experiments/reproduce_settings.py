@@ -10,7 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral import topology
-from hf_decentral.config.flag_values import check_averaging, check_flag_minimums, check_name, parse_names
+from hf_decentral.config.flag_values import (
+    check_averaging,
+    check_flag_minimums,
+    check_known_name,
+    parse_names,
+)
 from hf_decentral.config.options import option
 from hf_decentral.errors import out_of_range
 from hf_decentral.experiments import catalog
@@ -54,8 +59,8 @@ class ReproduceSettings:
 
     def build_experiment(self) -> Experiment:
         """Check the flags and return the experiment, with the size's defaults for flags not given."""
-        check_name("task", self.task, catalog.TASKS)
-        check_name("size", self.size, catalog.TASKS[self.task].sizes)
+        check_known_name("task", self.task, catalog.TASKS)
+        check_known_name("size", self.size, catalog.TASKS[self.task].sizes)
         check_flag_minimums(self, steps=1, workers=1, hosts=1, seeds=1, seed=0)
         size = catalog.TASKS[self.task].sizes[self.size]
         hosts = self.hosts or size.hosts
@@ -103,7 +108,7 @@ def _check_variant_name(name: str, workers: int) -> None:
     """
     variant = catalog.get_variant(name)
     if variant.topology.isidentifier():
-        check_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
+        check_known_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
     if variant.topology == "allreduce":
         from hf_decentral.codecs.formats import check_all_reduce_supports  # imports torch
 

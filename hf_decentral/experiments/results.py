@@ -40,12 +40,12 @@ class FinishedRun(NamedTuple):
         return "translation" if self.get("target_lang") or "bleu" in self.summary else "gpt2"
 
     @property
-    def trained(self) -> bool:
+    def was_trained(self) -> bool:
         """Whether the run took training steps; False if it only evaluated a model."""
         return bool(self.get("steps") != 0)
 
     @property
-    def communication(self) -> str:
+    def topology_and_averaging(self) -> str:
         """The run's topology and averaging method as ``TOPOLOGY[+AVERAGING]``, such as ``allreduce+int4``."""
         topology, averaging = str(self.get("topology")), self.get("averaging") or "plain"
         return topology if averaging == "plain" else f"{topology}+{averaging}"
@@ -62,7 +62,7 @@ class MethodRuns:
         """The method's name in tables and plots."""
         return self.runs[0].label
 
-    def values(self, key: str) -> list[Any]:
+    def get_seed_values(self, key: str) -> list[Any]:
         """Return the value of the result or setting ``key`` in each seed's run that has one."""
         return [run.get(key) for run in self.runs if run.get(key) is not None]
 
@@ -70,14 +70,14 @@ class MethodRuns:
         """Return the mean of the result ``key`` over seeds; None if a seed has no value, which would bias the
         mean.
         """
-        values = self.values(key)
+        values = self.get_seed_values(key)
         return statistics.fmean(values) if len(values) == len(self.runs) else None
 
-    def sd(self, key: str) -> float | None:
+    def std(self, key: str) -> float | None:
         """Return the sample standard deviation of the result ``key`` over seeds; None for a single seed or a
         missing value.
         """
-        values = self.values(key)
+        values = self.get_seed_values(key)
         return statistics.stdev(values) if len(values) == len(self.runs) > 1 else None
 
 

@@ -58,7 +58,7 @@ class RunFolder:
     ) -> None:
         self.plugin, self.accelerator, self.output = plugin, plugin.accelerator, Path(output)
         self._directory = CheckpointDir(output, RUN_FOLDER_PREFIX)
-        self._directory.recover(self.accelerator.process_index, plugin.handler.gather)
+        self._directory.restore_backups(self.accelerator.process_index, plugin.handler.gather)
         error_parts = (
             f"the run cannot begin in {output!r}",
             "every host has a folder that it can write to",
@@ -76,10 +76,10 @@ class RunFolder:
             raise
 
     def _check_and_create_folder(
-        self, settings: Mapping[str, Any], resume: bool, fixed: Iterable[str]
+        self, settings: Mapping[str, Any], resume: bool, immutable_keys: Iterable[str]
     ) -> None:
         """Check that the folder suits a new or a resumed run, and write the settings of a new one."""
-        complete = bool(self.checkpoints())
+        complete = bool(self.list_checkpoints())
         if complete and not resume:
             raise CheckpointError(
                 f"{str(self._directory.folder)!r} holds checkpoints of an earlier run",
@@ -101,13 +101,13 @@ class RunFolder:
                 "start without --resume, or give that run's --output_dir; see --save_every",
             )
         if resume:
-            self._check_same_settings(settings, fixed)
+            self._check_same_settings(settings, immutable_keys)
         elif self.accelerator.is_local_main_process:  # of each host: they may not share the folder
             self.output.mkdir(parents=True, exist_ok=True)
             self.write("settings.json", settings)
 
-    def _check_same_settings(self, settings: Mapping[str, Any], fixed: Iterable[str]) -> None:
-        """Compare a resumed run's settings with the saved ones. Raise if one named in ``fixed`` has changed,
+    def _check_same_settings(self, settings: Mapping[str, Any], immutable_keys: Iterable[str]) -> None:
+        """Compare a resumed run's settings with the saved ones. Raise if one named in ``immutable_keys`` has changed,
         and warn about other changes.
         """
         path = self.output / "settings.json"
@@ -121,8 +121,10 @@ class RunFolder:
             ) from error
         changed = [name for name, value in settings.items() if before.get(name) != value]
         if str(before.get("tokenizer")).startswith("bpe:") and Path(str(settings.get("tokenizer"))).is_dir():
-            fixed = [name for name in fixed if name != "tokenizer"]  # the trained one, named by its folder
-        others = [f"{n} was {before.get(n)!r} and is {settings[n]!r}" for n in fixed if n in changed]
+            immutable_keys = [
+                name for name in immutable_keys if name != "tokenizer"
+            ]  # the trained one, named by its folder
+        others = [f"{n} was {before.get(n)!r} and is {settings[n]!r}" for n in immutable_keys if n in changed]
         if others:
             raise CheckpointError(
                 f"{str(self._directory.folder)!r} is the checkpoint of another run: {', '.join(others)}",
@@ -135,7 +137,7 @@ class RunFolder:
                     "%s is %s from here on; the run began with %s", name, settings[name], before[name]
                 )
 
-    def checkpoints(self) -> list[Path]:
+    def list_checkpoints(self) -> list[Path]:
         """Return the complete checkpoints, oldest first."""
         return list(self._directory.list_complete().values())
 
@@ -148,7 +150,7 @@ class RunFolder:
         path = self._directory.get_path(step, digits=8)
         self.accelerator.save_state(str(path))
         if self.accelerator.is_local_main_process:
-            self._directory.rotate(_KEPT_CHECKPOINTS, candidates=self.checkpoints())
+            self._directory.rotate(_KEPT_CHECKPOINTS, candidates=self.list_checkpoints())
         return path
 
     def load(self, optimizer: Optimizer) -> None:
@@ -176,7 +178,7 @@ class RunFolder:
                     "%s=%s was requested, but the run resumes with the saved %s", name, asked[name], saved
                 )
 
-    def begin_log(self, step: int) -> dict[str, Any]:
+    def start_metrics_log(self, step: int) -> dict[str, Any]:
         """Drop the lines of metrics.jsonl after ``step``, so that logging can resume there.
 
         Return the last kept line on worker 0, and an empty dict elsewhere.

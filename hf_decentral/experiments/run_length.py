@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 
-class RunLength:
+class TrainingDuration:
     """Decides at which steps a run validates, and when it ends: after a number of steps or a time limit.
 
     With a time limit (``seconds``), the total number of steps is estimated from the measured speed. The
@@ -59,7 +59,7 @@ class RunLength:
         """
         if self._seconds is None or step < self._next_estimate:
             return
-        meter.lap(step)
+        meter.update_totals(step)
         totals = meter.totals()
         transfer = 8 * totals["sent_bytes"] / self._rate if self._rate else 0
         spent = gather(totals["seconds"] + transfer)[0]  # worker 0's clock is the one in the summary
@@ -84,7 +84,7 @@ class RunLength:
         self._validations = max(before, due)
         return due > before
 
-    def stretch_schedule(self, scheduler: LambdaLR, warmup: int) -> None:
+    def fit_lr_schedule_to_duration(self, scheduler: LambdaLR, warmup: int) -> None:
         """Rescale a learning rate schedule so that it ends when the time limit does; the warm-up takes at
         most half of the run.
         """

@@ -84,7 +84,7 @@ class ExperimentRunner:
             for state in self._list_pending_runs(
                 launcher.platform, self._must_estimate_transfer_times(launcher)
             ):
-                self._print(shlex.join(launcher.command(self._build_script_command(state))))
+                self._print(shlex.join(launcher.build_command(self._build_script_command(state))))
 
     def _print(self, text: str) -> None:
         self.console.out(text, highlight=False)
@@ -96,7 +96,7 @@ class ExperimentRunner:
         experiment = self.experiment
         advice = {catalog.TASKS[experiment.task].script: "launch it yourself and use `hf-decentral report`"}
         if experiment.recipe is None:
-            advice[f"recipes/{experiment.defaults.recipe}"] = "pass it to `reproduce` as --recipe"
+            advice[f"recipes/{experiment.size_preset.recipe}"] = "pass it to `reproduce` as --recipe"
         for name, instead in advice.items():
             copy = Path("scripts", name)
             if (
@@ -105,9 +105,9 @@ class ExperimentRunner:
             ):
                 self._print(f"# Your {copy} differs from the installed one and is not used; {instead}.")
 
-    def _warn_if_wordnet_missing(self, pending: Sequence[RunFolderState]) -> None:
-        if pending and self.experiment.task == "translation":
-            warning = get_wordnet_warning(pending[0].settings.get("wordnet"))
+    def _warn_if_wordnet_missing(self, pending_runs: Sequence[RunFolderState]) -> None:
+        if pending_runs and self.experiment.task == "translation":
+            warning = get_wordnet_warning(pending_runs[0].settings.get("wordnet"))
             if warning:
                 self._print(f"# {warning}")
 
@@ -121,7 +121,7 @@ class ExperimentRunner:
         return f"{self.experiment.recipe_file.stem}, {self.experiment.workers} workers on {platform}"
 
     def _build_script_command(self, state: RunFolderState) -> list[str]:
-        return [*self.experiment.script_command(state.job), *state.get_resume_flags()]
+        return [*self.experiment.build_script_command(state.job), *state.get_resume_flags()]
 
     def _create_launcher(self, stack: ExitStack) -> LocalLauncher:
         """Return a launcher on GPUs, on CPUs or on emulated hosts, whichever the link and machine allow."""
@@ -145,7 +145,7 @@ class ExperimentRunner:
     def _list_pending_runs(self, platform: str, estimated_times: bool = False) -> list[RunFolderState]:
         """Check the folders of all runs, and return those that still need training."""
         pending = []
-        for job in self.experiment.jobs(estimated_times):
+        for job in self.experiment.list_jobs(estimated_times):
             state = RunFolderState(self.experiment, job, platform)
             if self.reuse and not self.overwrite:
                 state.check_settings()
@@ -160,18 +160,20 @@ class ExperimentRunner:
         (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
         state.prepare_folder(self.overwrite)
 
-    def _check_flags_and_data(self, pending: Sequence[RunFolderState], offline: bool) -> None:
+    def _check_flags_and_data(self, pending_runs: Sequence[RunFolderState], offline: bool) -> None:
         """Run the training script with ``--prepare_only`` before any training, to validate per-variant flags
         and to download data for emulated hosts, which are offline.
         """
         own_flags = self.experiment.variant_flags
-        distinct = {state.job.variant if state.job.variant in own_flags else "": state for state in pending}
+        distinct = {
+            state.job.variant if state.job.variant in own_flags else "": state for state in pending_runs
+        }
         for name, state in distinct.items():
             if name or (offline and _may_download_from_hub(state)):
                 log = state.job.folder / LOG
                 files.check_writable(log)
                 self._print(f"# Checking flags and preparing data; see {log}")
-                launchers.run_data_preparation(self.experiment.script_command(state.job), log)
+                launchers.run_data_preparation(self.experiment.build_script_command(state.job), log)
 
     def _launch_training_run(self, state: RunFolderState, launcher: LocalLauncher) -> None:
         self._prepare_run_folder(state)
@@ -183,8 +185,8 @@ class ExperimentRunner:
     def _cluster_description(self) -> str:
         return f"{self.experiment.hosts} hosts"
 
-    def _build_cluster_script(self, pending: Sequence[RunFolderState]) -> str:
-        commands = [self._build_script_command(state) for state in pending]
+    def _build_cluster_script(self, pending_runs: Sequence[RunFolderState]) -> str:
+        commands = [self._build_script_command(state) for state in pending_runs]
         return launchers.build_cluster_script(commands, self.experiment.workers, self.experiment.hosts)
 
     def _run_on_cluster(self) -> None:
@@ -200,9 +202,9 @@ class ExperimentRunner:
         else:
             self._write_report(self._describe_setup(self._cluster_description), estimated_times=False)
 
-    def _write_report(self, about: str, estimated_times: bool) -> None:
+    def _write_report(self, setup_text: str, estimated_times: bool) -> None:
         """Print the comparison of the finished runs, and write its index, JSON and plot."""
-        output, jobs, link = self.experiment.output_dir, self.experiment.jobs(), self.experiment.link
+        output, jobs, link = self.experiment.output_dir, self.experiment.list_jobs(), self.experiment.link
         groups = []
         for name in self.experiment.variants:
             folders = [job.folder for job in jobs if job.variant == name]
@@ -211,11 +213,11 @@ class ExperimentRunner:
                 (catalog.get_variant(name).label.replace("{optim}", _OPTIMIZERS.get(optim, optim)), folders)
             )
         report.write_experiment_index(
-            output, groups, about=about, link=link, computed=estimated_times, with_paper=self.with_paper
+            output, groups, about=setup_text, link=link, computed=estimated_times, with_paper=self.with_paper
         )
         comparison = report.load_comparison([output])
         files.write_json(self.json, comparison.as_dict())
-        comparison.show(self.console)
+        comparison.print_tables(self.console)
         if find_spec("matplotlib"):
             comparison.plot(self.png)
             self._print(f"plot: {self.png}")
@@ -237,7 +239,9 @@ def _show_progress(console: Console, state: RunFolderState) -> Iterator[None]:
     folder, steps = state.job.folder, state.settings.get("max_steps", "")
     name = TextColumn("{task.description:<22}", markup=False)
     count = (
-        MofNCompleteColumn() if catalog.get_variant(state.job.variant).trains else TextColumn("evaluating")
+        MofNCompleteColumn()
+        if catalog.get_variant(state.job.variant).trains_model
+        else TextColumn("evaluating")
     )
     with Progress(name, BarColumn(), count, TimeElapsedColumn(), console=console) as progress:
         task = progress.add_task(folder.name, total=int(steps) if steps.isdigit() else None)

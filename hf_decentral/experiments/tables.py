@@ -16,7 +16,7 @@ from hf_decentral.experiments.results import FinishedRun, MethodRuns, wrap_as_me
 _MISSING = "–"
 
 
-class RowFormat(NamedTuple):
+class TableRowFormat(NamedTuple):
     """The display of one table row: its heading, number format and scale, and whether seeds are averaged."""
 
     heading: str
@@ -26,26 +26,26 @@ class RowFormat(NamedTuple):
 
 
 ROWS = {
-    "bleu": RowFormat("BLEU", ".2f", averaged=True),
-    "bleu_p_value": RowFormat("  p against the baseline", ".3f"),
-    "meteor": RowFormat("METEOR", ".4f", averaged=True),
-    "meteor_p_value": RowFormat("  p against the baseline", ".3f"),
-    TIME_TO_LOSS: RowFormat("seconds to the baseline's loss", ",.1f", averaged=True),
-    "val_loss": RowFormat("validation loss", ".4f", averaged=True),
-    "seconds": RowFormat("seconds of training", ",.1f", averaged=True),
-    "step_seconds": RowFormat("milliseconds a step", ",.1f", averaged=True, scale=1e3),
-    "sent_bytes": RowFormat("MB sent by a worker", ",.1f", averaged=True, scale=1e-6),
-    "waited_seconds": RowFormat("seconds waited for others", ",.1f", averaged=True),
-    "consensus_distance": RowFormat("consensus distance", ".3g", averaged=True),
-    "topology": RowFormat("topology"),
-    "averaging": RowFormat("averaging"),
-    "optim": RowFormat("optimizer"),
-    "lr": RowFormat("learning rate", "g"),
-    "embedding_scale": RowFormat("embedding scale", "g"),
-    "workers": RowFormat("workers"),
-    "steps": RowFormat("steps", ","),
-    "tokens": RowFormat("tokens", ",.0f", averaged=True),
-    "seed": RowFormat("seeds"),
+    "bleu": TableRowFormat("BLEU", ".2f", averaged=True),
+    "bleu_p_value": TableRowFormat("  p against the baseline", ".3f"),
+    "meteor": TableRowFormat("METEOR", ".4f", averaged=True),
+    "meteor_p_value": TableRowFormat("  p against the baseline", ".3f"),
+    TIME_TO_LOSS: TableRowFormat("seconds to the baseline's loss", ",.1f", averaged=True),
+    "val_loss": TableRowFormat("validation loss", ".4f", averaged=True),
+    "seconds": TableRowFormat("seconds of training", ",.1f", averaged=True),
+    "step_seconds": TableRowFormat("milliseconds a step", ",.1f", averaged=True, scale=1e3),
+    "sent_bytes": TableRowFormat("MB sent by a worker", ",.1f", averaged=True, scale=1e-6),
+    "waited_seconds": TableRowFormat("seconds waited for others", ",.1f", averaged=True),
+    "consensus_distance": TableRowFormat("consensus distance", ".3g", averaged=True),
+    "topology": TableRowFormat("topology"),
+    "averaging": TableRowFormat("averaging"),
+    "optim": TableRowFormat("optimizer"),
+    "lr": TableRowFormat("learning rate", "g"),
+    "embedding_scale": TableRowFormat("embedding scale", "g"),
+    "workers": TableRowFormat("workers"),
+    "steps": TableRowFormat("steps", ","),
+    "tokens": TableRowFormat("tokens", ",.0f", averaged=True),
+    "seed": TableRowFormat("seeds"),
 }
 _WITHOUT_TRAINING = ("bleu", "bleu_p_value", "meteor", "meteor_p_value", "val_loss", "steps")
 _TIMES = ("seconds", "step_seconds")
@@ -53,8 +53,8 @@ _TIMES = ("seconds", "step_seconds")
 
 def format_cell(method: MethodRuns, key: str) -> str:
     """Format a method's result ``key`` as a table cell, as mean ± standard deviation if its seeds differ."""
-    row, values, first = ROWS[key], method.values(key), method.runs[0]
-    if not values or (not first.trained and key not in _WITHOUT_TRAINING):
+    row, values, first = ROWS[key], method.get_seed_values(key), method.runs[0]
+    if not values or (not first.was_trained and key not in _WITHOUT_TRAINING):
         return _MISSING
     if not row.averaged:
         shown = values if key.endswith("p_value") else dict.fromkeys(values)
@@ -65,7 +65,7 @@ def format_cell(method: MethodRuns, key: str) -> str:
     return text if len(values) == len(method.runs) else f"{text} ({len(values)} of {len(method.runs)} seeds)"
 
 
-def _format_mean_and_sd(row_format: RowFormat, mean: float, sd: float | None) -> str:
+def _format_mean_and_sd(row_format: TableRowFormat, mean: float, sd: float | None) -> str:
     return " ± ".join(
         format(value * row_format.scale, row_format.format) for value in ((mean, sd) if sd else (mean,))
     )
@@ -84,17 +84,19 @@ def _build_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Tabl
     return result
 
 
-def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], computed: bool = False) -> Table:
+def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], estimated_times: bool = False) -> Table:
     """Return a table of results with one column per training method.
 
-    ``computed`` labels the times as estimated from the bytes sent, rather than measured.
+    ``estimated_times`` labels the times as estimated from the bytes sent, rather than measured.
     """
     methods = wrap_as_method_runs(runs)
     rows = []
     for key in ROWS:
         # The time to a loss is only in the JSON: a method as good as the baseline misses it every other time.
-        if key != TIME_TO_LOSS and any(method.values(key) for method in methods):
-            rows.append([_format_heading(key, computed), *(format_cell(method, key) for method in methods)])
+        if key != TIME_TO_LOSS and any(method.get_seed_values(key) for method in methods):
+            rows.append(
+                [_format_heading(key, estimated_times), *(format_cell(method, key) for method in methods)]
+            )
             if key == "val_loss" and len(methods) > 1:
                 rows.append(
                     [

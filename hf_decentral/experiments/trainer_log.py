@@ -17,7 +17,7 @@ _COLUMNS = {
 }
 
 
-class MetricsLog(StepTimer):
+class MetricsLogCallback(StepTimer):
     """A Trainer callback that times steps and appends a line to metrics.jsonl for every log entry, validation
     and checkpoint.
     """

@@ -77,14 +77,14 @@ def get_configured_address() -> str | None:
     return next(iter(_list_interface_addresses(gloo or nccl.removeprefix("="))), None)
 
 
-def choose_training_address(routed: str) -> str:
+def choose_training_address(source_address: str) -> str:
     """Return the local IP address at which gloo will listen during training.
 
     This is the first address of the network interface that the user configured. Without one, it is the first
-    address of the interface that has ``routed``, the local address used to reach the other machines.
+    address of the interface that has ``source_address``, the local address used to reach the other machines.
     """
     return get_configured_address() or next(
-        iter(_list_interface_addresses(find_interface(routed) or "")), routed
+        iter(_list_interface_addresses(find_interface(source_address) or "")), source_address
     )
 
 

@@ -10,9 +10,17 @@ from contextlib import suppress
 from dataclasses import replace
 
 from hf_decentral.launch.addresses import REFUSED, choose_training_address, find_reachable_endpoint
-from hf_decentral.launch.messages import Check, Full, Join, Lost, Machine, Message, Offer
+from hf_decentral.launch.messages import (
+    ConnectionTestRequest,
+    JoinRequest,
+    MachineInfo,
+    MachineLostNotice,
+    Message,
+    RunAnnouncement,
+    RunFullNotice,
+)
 from hf_decentral.launch.output import format_count, print_message
-from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, Session
+from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, LauncherSession
 from hf_decentral.network import find_interface, get_source_address, is_loopback
 
 _REPLACE_SECONDS = 4.0  # after this silence, a joining machine may take the slot
@@ -23,9 +31,11 @@ _REMIND_SECONDS = 60.0
 class MachineAdmitter:
     """Admits machines to the run, and removes those whose heartbeats stop. Runs on the first machine."""
 
-    def __init__(self, session: Session, offer: Offer, first: Machine, port: int) -> None:
+    def __init__(
+        self, session: LauncherSession, offer: RunAnnouncement, first: MachineInfo, port: int
+    ) -> None:
         self._session, self._offer, self._first, self._port = session, offer, first, port
-        self._waiting: dict[str, tuple[Machine, float]] = {}
+        self._waiting: dict[str, tuple[MachineInfo, float]] = {}
         self._decided: set[str] = set()  # already accepted or refused; the log may not show it yet
         self._lost: set[str] = set()
         self._probed: set[str] = set()
@@ -66,7 +76,7 @@ class MachineAdmitter:
         if self._session.log.seconds_since_heartbeat(machine) > timeout:
             self._drop_machine(machine, f"it has not answered for {timeout:g} s")
 
-    def _drop_if_launcher_died(self, machine: Machine) -> None:
+    def _drop_if_launcher_died(self, machine: MachineInfo) -> None:
         """Remove an unresponsive machine before its heartbeat timeout if its port refuses connections, which
         means that its launcher was killed.
         """
@@ -81,23 +91,23 @@ class MachineAdmitter:
             self._probed.add(machine.id)
             threading.Thread(target=probe, daemon=True).start()
 
-    def _has_passed_connection_test(self, machine: Machine) -> bool:
+    def _has_passed_connection_test(self, machine: MachineInfo) -> bool:
         own = (links.get(self._first.id, {}) for links in self._session.state.links.values())
         return any(machine.id in links and not links[machine.id].problem for links in own)
 
     def _drop_machine(self, machine: str, reason: str) -> None:
         if machine not in self._lost:
             self._lost.add(machine)
-            self._post_membership_decision(Lost(self._first.id, machine, reason), machine)
+            self._post_membership_decision(MachineLostNotice(self._first.id, machine, reason), machine)
 
-    def _start_connection_tests(self, machines: list[Machine], new_ids: list[str]) -> None:
+    def _start_connection_tests(self, machines: list[MachineInfo], new_ids: list[str]) -> None:
         self._checks += 1
         by_rank = sorted(machines, key=lambda machine: machine.rank)
         self._post_membership_decision(
-            Check(self._first.id, secrets.token_hex(4), by_rank, new_ids), *new_ids
+            ConnectionTestRequest(self._first.id, secrets.token_hex(4), by_rank, new_ids), *new_ids
         )
 
-    def _admit_initial_machines(self, joins: list[Join]) -> None:
+    def _admit_initial_machines(self, joins: list[JoinRequest]) -> None:
         """Assign node ranks and start the connection tests, once all machines have asked to join."""
         missing = self._offer.machines - 1 - len(joins)
         self._print_join_progress(
@@ -111,7 +121,7 @@ class MachineAdmitter:
         machines = [replace(machine, rank=rank) for rank, machine in enumerate([first, *others])]
         self._start_connection_tests(machines, [machine.id for machine in machines])
 
-    def _print_join_progress(self, joins: list[Join], waiting_note: str) -> None:
+    def _print_join_progress(self, joins: list[JoinRequest], waiting_note: str) -> None:
         for sender in self._waiting.keys() - {join.sender for join in joins}:
             print_message(f"Machine {self._waiting.pop(sender)[0]} has left.{waiting_note}")
         for join in joins:
@@ -125,7 +135,7 @@ class MachineAdmitter:
                 "in this one's firewall."
             )
 
-    def _admit_during_training(self, join: Join) -> None:
+    def _admit_during_training(self, join: JoinRequest) -> None:
         """Give a machine that joins during training a free node rank, preferably the one it had before."""
         state, machine = self._session.state, join.machine
         asked_at = self._waiting.setdefault(join.sender, (machine, time.monotonic()))[1]
@@ -146,14 +156,18 @@ class MachineAdmitter:
             ]
             self._start_connection_tests([*present, replace(machine, rank=(former or free)[0])], [machine.id])
         else:
-            self._post_membership_decision(Full(self._first.id, machine.id), machine.id)
+            self._post_membership_decision(RunFullNotice(self._first.id, machine.id), machine.id)
 
 
-def _is_same_machine(one: Machine, other: Machine) -> bool:
-    return (one.host, one.address, one.folder) == (other.host, other.address, other.folder)
+def _is_same_machine(machine: MachineInfo, other_machine: MachineInfo) -> bool:
+    return (machine.host, machine.address, machine.folder) == (
+        other_machine.host,
+        other_machine.address,
+        other_machine.folder,
+    )
 
 
-def _choose_own_address(joins: list[Join]) -> str:
+def _choose_own_address(joins: list[JoinRequest]) -> str:
     """Return the address to advertise for this machine: the one that most joining machines connected to."""
     addresses = []
     for join in joins:

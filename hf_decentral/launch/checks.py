@@ -9,26 +9,31 @@ from itertools import permutations, zip_longest
 from hf_decentral.errors import DecentralizedError, LaunchError, MismatchError
 from hf_decentral.launch.addresses import NO_ROUTE
 from hf_decentral.launch.devices import describe_devices
-from hf_decentral.launch.messages import Check, Link, Machine, Offer
+from hf_decentral.launch.messages import (
+    ConnectionTestRequest,
+    ConnectionTestResult,
+    MachineInfo,
+    RunAnnouncement,
+)
 from hf_decentral.launch.output import format_count, format_table, make_printable
 from hf_decentral.launch.probe import STALLS
 from hf_decentral.launch.settings import FILES
 
-AllLinks = Mapping[str, Mapping[str, Link]]
+AllLinks = Mapping[str, Mapping[str, ConnectionTestResult]]
 """The probe results, keyed by the id of the probing machine and then by that of its target."""
 
 LOWER_MTU = "lower the MTU of the VPN's or tunnel's interface on both, as with `ip link set dev wg0 mtu 1280`"
 _LOOPBACK = ("127.", "::1")
 
 
-def format_machine_table(check: Check, links: AllLinks) -> str:
+def format_machine_table(test_request: ConnectionTestRequest, links: AllLinks) -> str:
     """Return a text table of the machines, with each one's devices, and its bandwidth and round-trip time to
     the first machine.
     """
     rows = [("machine", "host", "address", "devices", "workers", "rate", "round trip")]
-    from_first = links.get(check.machines[0].id, {})
-    for machine in check.machines:
-        link = from_first.get(machine.id, Link())
+    from_first = links.get(test_request.machines[0].id, {})
+    for machine in test_request.machines:
+        link = from_first.get(machine.id, ConnectionTestResult())
         rate, round_trip = _format_bit_rate(link.bits_per_second), f"{link.round_trip_seconds * 1000:.2f} ms"
         cells = (str(machine.rank), machine.host, machine.address, describe_devices(machine))
         rows.append((*cells, str(machine.processes), rate, round_trip if link.round_trip_seconds else "-"))
@@ -41,45 +46,49 @@ def _format_bit_rate(bits: float) -> str:
     return f"{bits / 1e9:.3g} Gbit/s" if bits >= 0.9995e9 else f"{bits / 1e6:.3g} Mbit/s"
 
 
-def find_launch_errors(offer: Offer, check: Check, links: AllLinks) -> list[DecentralizedError]:
+def find_launch_errors(
+    announcement: RunAnnouncement, test_request: ConnectionTestRequest, links: AllLinks
+) -> list[DecentralizedError]:
     """Return an error for each way a joining machine differs from the first one, and one for the first failed
     connection.
     """
-    first, *others = check.machines
+    first, *others = test_request.machines
     problems: list[DecentralizedError] = []
     for machine in others:
-        if machine.id in check.new:
-            problems += _find_device_mismatches(offer, first, machine)
-            problems += _find_script_and_version_mismatches(offer, first, machine)
-            problems += _find_setting_mismatches(offer, first, machine)
-    for source, target in permutations(check.machines, 2):
-        if links.get(source.id, {}).get(target.id, Link()).problem:
+        if machine.id in test_request.new:
+            problems += _find_device_mismatches(announcement, first, machine)
+            problems += _find_script_and_version_mismatches(announcement, first, machine)
+            problems += _find_setting_mismatches(announcement, first, machine)
+    for source, target in permutations(test_request.machines, 2):
+        if links.get(source.id, {}).get(target.id, ConnectionTestResult()).problem:
             return [*problems, _make_connection_error(source, target, links)]
     return problems
 
 
-def _find_device_mismatches(offer: Offer, first: Machine, other: Machine) -> Iterator[LaunchError]:
-    if bool(first.gpus) != bool(other.gpus):
-        has, lacks = (first, other) if first.gpus else (other, first)
+def _find_device_mismatches(
+    announcement: RunAnnouncement, first_machine: MachineInfo, other_machine: MachineInfo
+) -> Iterator[LaunchError]:
+    if bool(first_machine.gpus) != bool(other_machine.gpus):
+        has, lacks = (first_machine, other_machine) if first_machine.gpus else (other_machine, first_machine)
         yield LaunchError(
             f"machine {has} has {format_count(len(has.gpus), 'GPU')} and {lacks} has none",
             "all machines train on GPUs, or all on CPUs",
             f"check the driver and torch's CUDA build on {lacks}, or train on CPUs: put "
             f"CUDA_VISIBLE_DEVICES= before the command on {has}",
         )
-    elif offer.elastic and first.processes != other.processes:
+    elif announcement.elastic and first_machine.processes != other_machine.processes:
         yield LaunchError(
-            f"machine {other} has {format_count(other.processes, 'worker')} and {first} has "
-            f"{first.processes}",
+            f"machine {other_machine} has {format_count(other_machine.processes, 'worker')} and {first_machine} has "
+            f"{first_machine.processes}",
             "with --elastic all machines have equally many",
-            f"give --processes {min(first.processes, other.processes)} on every machine",
+            f"give --processes {min(first_machine.processes, other_machine.processes)} on every machine",
         )
 
 
 def _find_script_and_version_mismatches(
-    offer: Offer, first: Machine, other: Machine
+    announcement: RunAnnouncement, first_machine: MachineInfo, other_machine: MachineInfo
 ) -> Iterator[MismatchError]:
-    ours, theirs = first.program, other.program
+    ours, theirs = first_machine.program, other_machine.program
     differences = []
     if names := [name for name, version in ours.versions.items() if theirs.versions.get(name) != version]:
         here, there = (", ".join(f"{n} {p.versions.get(n)}" for n in names) for p in (ours, theirs))
@@ -95,10 +104,10 @@ def _find_script_and_version_mismatches(
             here, there = (f"the file {name} with checksum {p.files[name]}" for p in (ours, theirs))
             differences.append(("arguments", there, here, "copy the same file to every machine"))
     for subject, there, here, advice in differences:
-        if subject not in offer.allowed:
+        if subject not in announcement.allowed:
             yield MismatchError(
-                f"machine {other} has {make_printable(there)}",
-                f"expected {make_printable(here)}, as on {first}",
+                f"machine {other_machine} has {make_printable(there)}",
+                f"expected {make_printable(here)}, as on {first_machine}",
                 f"{advice}; if they are meant to differ, give --allow-different {subject} on the first "
                 "machine",
             )
@@ -115,23 +124,25 @@ def _format_first_difference(our_args: list[str], their_args: list[str]) -> tupl
     return here, there
 
 
-def _find_setting_mismatches(offer: Offer, first: Machine, other: Machine) -> Iterator[MismatchError]:
-    named = other.program.settings
-    for name in sorted({*named, *(offer.settings.keys() & FILES)}):
-        if named.get(name) != offer.settings.get(name):
+def _find_setting_mismatches(
+    announcement: RunAnnouncement, first_machine: MachineInfo, other_machine: MachineInfo
+) -> Iterator[MismatchError]:
+    named = other_machine.program.settings
+    for name in sorted({*named, *(announcement.settings.keys() & FILES)}):
+        if named.get(name) != announcement.settings.get(name):
             there, here = (
-                f"{name}={s[name]}" if name in s else f"no {name}" for s in (named, offer.settings)
+                f"{name}={s[name]}" if name in s else f"no {name}" for s in (named, announcement.settings)
             )
             yield MismatchError(
-                f"machine {other} has {make_printable(there)}",
-                f"expected {make_printable(here)}, as on {first}",
+                f"machine {other_machine} has {make_printable(there)}",
+                f"expected {make_printable(here)}, as on {first_machine}",
                 "use the line that the first machine prints, and unset other DECENTRAL_ variables",
             )
 
 
-def _make_connection_error(source: Machine, target: Machine, links: AllLinks) -> LaunchError:
+def _make_connection_error(source: MachineInfo, target: MachineInfo, links: AllLinks) -> LaunchError:
     problem = make_printable(links[source.id][target.id].problem)
-    back = links.get(target.id, {}).get(source.id, Link("unknown"))
+    back = links.get(target.id, {}).get(source.id, ConnectionTestResult("unknown"))
     given = f"machine {source} cannot connect to {target} at port {target.probe_port} ({problem})"
     expected = "every machine connects to every other, at ports that gloo and NCCL choose freely"
     if target.address.startswith(_LOOPBACK) and not source.address.startswith(_LOOPBACK):

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 from hf_decentral.launch.addresses import Endpoint, format_endpoints
-from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, Options
+from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, LaunchOptions
 from hf_decentral.launch.script import find_script
 from hf_decentral.launch.settings import FILES
 
@@ -26,7 +26,7 @@ def make_elastic_settings(lighthouse: Endpoint, slot: int, slots: int) -> dict[s
     return {"lighthouse": format_endpoints([lighthouse]), "slot": str(slot), "slots": str(slots)}
 
 
-def make_worker_args(options: Options, settings: Mapping[str, str]) -> list[str]:
+def make_worker_args(options: LaunchOptions, settings: Mapping[str, str]) -> list[str]:
     """Return the arguments of ``python -m`` that start one worker."""
     optim = ["--optim", settings["optim"]] if "optim" in settings else []
     return ["hf_decentral.run", *optim, *find_script(options), *options.command[1:]]
@@ -41,7 +41,9 @@ def escape_for_torchrun(words: Sequence[str]) -> list[str]:
     return ["--", *(word.replace("$", "$$") for word in words)]
 
 
-def make_join_args(options: Options, endpoints: Sequence[Endpoint], settings: Mapping[str, str]) -> list[str]:
+def make_join_args(
+    options: LaunchOptions, endpoints: Sequence[Endpoint], settings: Mapping[str, str]
+) -> list[str]:
     """Return the arguments of ``hf-decentral launch`` with which the other machines join."""
     words = ["--join", format_endpoints(endpoints)]
     if options.processes and (options.elastic or options.ssh):

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.launch.messages import Machine
+from hf_decentral.launch.messages import MachineInfo
 from hf_decentral.launch.output import format_count
 
 _CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
@@ -36,20 +36,20 @@ def count_cores() -> int:
     return max(1, int(min(limits)))
 
 
-def choose_num_processes(asked: int | None, gpus: int) -> int:
-    """Return the number of workers to start: ``asked`` if given, else one for each GPU, or one
+def choose_num_processes(requested: int | None, gpus: int) -> int:
+    """Return the number of workers to start: ``requested`` if given, else one for each GPU, or one
     without GPUs.
     """
-    if asked is not None and 0 < gpus < asked:
+    if requested is not None and 0 < gpus < requested:
         raise SettingsError(
-            f"--processes {asked} was given on a machine with {format_count(gpus, 'GPU')}",
+            f"--processes {requested} was given on a machine with {format_count(gpus, 'GPU')}",
             "NCCL needs a GPU for each process",
             "leave it out, or train on CPUs with CUDA_VISIBLE_DEVICES= before the command",
         )
-    return asked or gpus or 1
+    return requested or gpus or 1
 
 
-def describe_devices(machine: Machine) -> str:
+def describe_devices(machine: MachineInfo) -> str:
     """Describe the devices that a machine trains on, such as ``2 x NVIDIA A100`` or ``8 CPU cores``."""
     used = Counter(machine.gpus[: machine.processes])
     return ", ".join(f"{number} x {name}" for name, number in used.items()) or format_count(

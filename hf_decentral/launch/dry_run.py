@@ -13,12 +13,12 @@ from hf_decentral.launch.commands import (
     make_worker_args,
 )
 from hf_decentral.launch.devices import choose_num_processes, find_gpus
-from hf_decentral.launch.options import Options
+from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.settings import make_settings_environment
 from hf_decentral.network import LIGHTHOUSE_PORT as LIGHTHOUSE_PORT
 
 
-def format_torchrun_commands(options: Options, settings: Mapping[str, str]) -> str:
+def format_torchrun_commands(options: LaunchOptions, settings: Mapping[str, str]) -> str:
     """Return the torchrun command that each machine would run, for ``--dry-run``.
 
     If this machine has GPUs, the other machines are assumed to have GPUs too.

@@ -8,10 +8,15 @@ import signal
 import time
 from collections.abc import Callable
 
-from hf_decentral.launch.messages import Done, Failure, Offer, Stop
-from hf_decentral.launch.options import Options
+from hf_decentral.launch.messages import (
+    MachineDoneNotice,
+    RunAnnouncement,
+    StopSignalNotice,
+    WorkerFailureNotice,
+)
+from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
-from hf_decentral.launch.session import Session
+from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.supervisor import (
     FAILED,
@@ -21,7 +26,7 @@ from hf_decentral.launch.supervisor import (
     poll_until,
     read_stop_signal,
 )
-from hf_decentral.launch.workers import Workers
+from hf_decentral.launch.workers import LocalWorkerProcesses
 
 _SIBLING_SECONDS = 2.0  # the worker that has failed first may exit last
 _LATE_SECONDS = 30.0
@@ -46,9 +51,9 @@ class ElasticSupervisor:
 
     def __init__(
         self,
-        session: Session,
-        offer: Offer,
-        options: Options,
+        session: LauncherSession,
+        offer: RunAnnouncement,
+        options: LaunchOptions,
         signals: StopSignalRecorder,
         join_line: str = "",
     ) -> None:
@@ -61,7 +66,7 @@ class ElasticSupervisor:
         self._remind_at = math.inf
         self._is_permanent = False
 
-    def run(self, start: Callable[[], Workers]) -> int:
+    def run(self, start: Callable[[], LocalWorkerProcesses]) -> int:
         """Start the workers, restart them after failures, and return the launcher's exit status.
 
         Raises:
@@ -90,14 +95,14 @@ class ElasticSupervisor:
 
     def _should_kill_now(self) -> bool:
         if self._signals.kill_requested and self._is_first:
-            self._session.log.post(Stop(self._session.me, int(signal.SIGINT), True))
+            self._session.log.post(StopSignalNotice(self._session.me, int(signal.SIGINT), True))
         return self._signals.kill_requested or any(stop.at_once for stop in self._state.stops)
 
-    def _watch_workers(self, workers: Workers) -> int:
+    def _watch_workers(self, workers: LocalWorkerProcesses) -> int:
         session = self._session
         while not any(end.status for end in workers.poll()):
             if workers.have_ended() and not any(end.status for end in workers.poll()):
-                session.log.post(Done(session.me))
+                session.log.post(MachineDoneNotice(session.me))
                 return 0
             if number := self._get_stop_signal():
                 return self._stop_workers(workers, number)
@@ -113,7 +118,7 @@ class ElasticSupervisor:
             return self._stop_workers(workers, number)
         poll_until(session, workers.have_ended, _SIBLING_SECONDS)
         failures = [
-            Failure(session.me, end.describe(), end.get_output_excerpt())
+            WorkerFailureNotice(session.me, end.describe(), end.get_output_excerpt())
             for end in workers.poll()
             if end.status
         ]
@@ -140,9 +145,9 @@ class ElasticSupervisor:
                 "The other machines have finished. If the workers here still wait for them, press Ctrl-C."
             )
 
-    def _stop_workers(self, workers: Workers, signum: int) -> int:
+    def _stop_workers(self, workers: LocalWorkerProcesses, signum: int) -> int:
         if self._is_first and self._signals.received:
-            self._session.log.post(Stop(self._session.me, signum, False))
+            self._session.log.post(StopSignalNotice(self._session.me, signum, False))
         workers.send_signal(signum)
         if not self._options.attached:
             print_message("\nWaiting for this machine's workers to save. A second Ctrl-C kills them.")
@@ -165,7 +170,7 @@ class ElasticSupervisor:
         while len(self._state.list_present_machines()) > 1 and not self._should_kill_now():
             if (self._signals.received or hopeless) and not self._state.stops:
                 number = self._signals.received or int(signal.SIGTERM)
-                session.log.post(Stop(session.me, number, False))
+                session.log.post(StopSignalNotice(session.me, number, False))
                 poll_until(session, lambda: self._state.stops, 5.0)
             session.poll()
         return status

@@ -17,17 +17,17 @@ from hf_decentral.launch import addresses, commands, devices, rendezvous, settin
 from hf_decentral.launch.admission import MachineAdmitter
 from hf_decentral.launch.dry_run import format_torchrun_commands
 from hf_decentral.launch.elastic import ElasticSupervisor, FirstMachineLost
-from hf_decentral.launch.messages import Check, Join, Machine, Offer
-from hf_decentral.launch.options import JOIN_SECONDS, Options
+from hf_decentral.launch.messages import ConnectionTestRequest, JoinRequest, MachineInfo, RunAnnouncement
+from hf_decentral.launch.options import JOIN_SECONDS, LaunchOptions
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.probe import ProbeServer
 from hf_decentral.launch.script import describe_program
-from hf_decentral.launch.session import Session
+from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh import RemoteLaunchers, make_ssh_command
 from hf_decentral.launch.store import import_torch_quietly, serve_tcp_store
-from hf_decentral.launch.supervisor import Supervisor, poll_until
-from hf_decentral.launch.workers import Workers
+from hf_decentral.launch.supervisor import WorkerSupervisor, poll_until
+from hf_decentral.launch.workers import LocalWorkerProcesses
 from hf_decentral.network import get_source_address
 
 _SILENCE_SECONDS, _LEAST_SILENCE_SECONDS = 60.0, 3.0
@@ -35,7 +35,7 @@ _SHUTDOWN_SECONDS = 3.0
 _HEARTBEAT_SECONDS = 1.0
 
 
-def launch(options: Options) -> int:
+def launch(options: LaunchOptions) -> int:
     """Run ``hf-decentral launch`` on this machine: connect to the other machines, run the local workers, and
     return the exit status.
 
@@ -64,7 +64,7 @@ def launch(options: Options) -> int:
     gpus, cores = devices.find_gpus(), devices.count_cores()
     processes = devices.choose_num_processes(options.processes, len(gpus))
     program = replace(program, settings=named)
-    machine = Machine("", socket.gethostname(), os.getcwd(), "", 0, gpus, cores, processes, program)
+    machine = MachineInfo("", socket.gethostname(), os.getcwd(), "", 0, gpus, cores, processes, program)
     with StopSignalRecorder() as signals:
         if not endpoints:
             return _Launcher(options, machine, signals).run_as_first_machine()
@@ -82,7 +82,7 @@ class _Launcher:
     workers.
     """
 
-    def __init__(self, options: Options, machine: Machine, signals: StopSignalRecorder) -> None:
+    def __init__(self, options: LaunchOptions, machine: MachineInfo, signals: StopSignalRecorder) -> None:
         self._options, self._signals = options, signals
         self._me = replace(machine, id=secrets.token_hex(8))
         self._resources = ExitStack()
@@ -114,7 +114,7 @@ class _Launcher:
             reserved = resources.enter_context(addresses.reserve_port())
             silence = max(float(chosen.get("comm_timeout", _SILENCE_SECONDS)), _LEAST_SILENCE_SECONDS)
             terms = (options.num_machines, options.elastic, chosen, options.allow_different)
-            offer = Offer(self._me.id, *terms, reserved.getsockname()[1], silence)
+            offer = RunAnnouncement(self._me.id, *terms, reserved.getsockname()[1], silence)
             session = resources.enter_context(self._open_session(local, port))
             session.log.post(offer)
             session.callbacks += [
@@ -133,7 +133,7 @@ class _Launcher:
         )
         with self._resources, self._open_session(*endpoint) as session:
             offer = rendezvous.wait_for_run_announcement(session, endpoint, self._signals)
-            session.log.post(Join(self._me.id, self._me, endpoint[0]))
+            session.log.post(JoinRequest(self._me.id, self._me, endpoint[0]))
             if not self._options.attached:
                 where = addresses.format_endpoints([endpoint])
                 print_message(f"Joining the run of {format_count(offer.machines, 'machine')} at {where}.")
@@ -151,14 +151,14 @@ class _Launcher:
             print_message(f"\n    {self._join_line}\n")
 
     @contextmanager
-    def _open_session(self, address: str, port: int) -> Iterator[Session]:
+    def _open_session(self, address: str, port: int) -> Iterator[LauncherSession]:
         """Connect to the first machine's TCPStore and yield the session.
 
         While it is open, answer other machines' connection tests. On exit, tell them why this machine leaves.
         """
         with closing(ProbeServer(self._me.id)) as server:
             self._me = replace(self._me, probe_port=server.port)
-            session, reason = Session(address, port, self._me.id), "its launcher has ended"
+            session, reason = LauncherSession(address, port, self._me.id), "its launcher has ended"
             try:
                 yield session
             except DecentralizedError as error:
@@ -173,17 +173,19 @@ class _Launcher:
                     )
                 session.leave(reason)
 
-    def _check_links_and_run_workers(self, session: Session, offer: Offer, check: Check) -> int:
+    def _check_links_and_run_workers(
+        self, session: LauncherSession, announcement: RunAnnouncement, test_request: ConnectionTestRequest
+    ) -> int:
         options, signals = self._options, self._signals
-        rendezvous.await_link_check(session, offer, check, options, signals)
-        me, first = session.state.machines[self._me.id], check.machines[0]
+        rendezvous.await_link_check(session, announcement, test_request, options, signals)
+        me, first = session.state.machines[self._me.id], test_request.machines[0]
         if options.join:
-            settings.check_settings(offer.settings)
-        chosen, endpoint = dict(offer.settings), (first.address, offer.training_port)
+            settings.check_settings(announcement.settings)
+        chosen, endpoint = dict(announcement.settings), (first.address, announcement.training_port)
         words = commands.make_worker_args(options, chosen)
-        flags = commands.make_rendezvous_flags(offer.machines, me.rank, endpoint)
-        if offer.elastic:
-            chosen |= commands.make_elastic_settings(endpoint, me.rank, offer.machines)
+        flags = commands.make_rendezvous_flags(announcement.machines, me.rank, endpoint)
+        if announcement.elastic:
+            chosen |= commands.make_elastic_settings(endpoint, me.rank, announcement.machines)
             own = self._resources.enter_context(addresses.reserve_port()).getsockname()[1]
             flags = commands.make_rendezvous_flags(1, 0, ("127.0.0.1", own))
         variables = settings.make_settings_environment(chosen) | addresses.make_interface_environment(
@@ -194,15 +196,15 @@ class _Launcher:
         variables["PET_SHUTDOWN_TIMEOUT"] = f"{options.save_timeout:.0f}"
 
         if not options.attached:
-            where = "" if offer.elastic or not options.join else f" The progress is shown on {first}."
+            where = "" if announcement.elastic or not options.join else f" The progress is shown on {first}."
             print_message(f"Starting {format_count(me.processes, 'worker')} here.{where}")
 
-        def start() -> Workers:
-            return Workers(self._me.processes, flags, words, variables)
+        def start() -> LocalWorkerProcesses:
+            return LocalWorkerProcesses(self._me.processes, flags, words, variables)
 
-        if not offer.elastic:
-            return Supervisor(session, offer, options, signals).run(start)
+        if not announcement.elastic:
+            return WorkerSupervisor(session, announcement, options, signals).run(start)
         if not options.join:
             bind = addresses.format_endpoints([endpoint])
-            self._resources.enter_context(lighthouse.serve(bind, _HEARTBEAT_SECONDS))
-        return ElasticSupervisor(session, offer, options, signals, self._join_line).run(start)
+            self._resources.enter_context(lighthouse.serve_lighthouse(bind, _HEARTBEAT_SECONDS))
+        return ElasticSupervisor(session, announcement, options, signals, self._join_line).run(start)

@@ -10,7 +10,7 @@ from hf_decentral.launch.output import make_printable
 
 
 @dataclass(frozen=True)
-class Program:
+class ScriptDescription:
     """The script, arguments and package versions of one machine, for comparison with the others.
 
     Attributes:
@@ -30,7 +30,7 @@ class Program:
 
 
 @dataclass(frozen=True)
-class Machine:
+class MachineInfo:
     """A machine of the run, as its launcher describes it to the others.
 
     Attributes:
@@ -49,7 +49,7 @@ class Machine:
     gpus: list[str]
     cores: int
     processes: int
-    program: Program
+    program: ScriptDescription
     rank: int = -1
 
     def __str__(self) -> str:
@@ -57,7 +57,7 @@ class Machine:
 
 
 @dataclass(frozen=True)
-class Link:
+class ConnectionTestResult:
     """The result of testing the network connection from one machine to another.
 
     Attributes:
@@ -73,7 +73,7 @@ class Link:
 
 
 @dataclass(frozen=True)
-class Offer:
+class RunAnnouncement:
     """The first machine's announcement of the run: its size, mode and settings.
 
     Attributes:
@@ -94,16 +94,16 @@ class Offer:
 
 
 @dataclass(frozen=True)
-class Join:
+class JoinRequest:
     """A machine's request to join the run. ``dialed`` is the first machine's address that it connected to."""
 
     sender: str
-    machine: Machine
+    machine: MachineInfo
     dialed: str
 
 
 @dataclass(frozen=True)
-class Full:
+class RunFullNotice:
     """The message that rejects ``machine``'s join request because the run already has all its machines."""
 
     sender: str
@@ -111,7 +111,7 @@ class Full:
 
 
 @dataclass(frozen=True)
-class Check:
+class ConnectionTestRequest:
     """The first machine's request to test the connections to newly admitted machines.
 
     ``machines`` lists all machines of the run by rank, and ``new`` holds the ids of the new ones.
@@ -119,21 +119,21 @@ class Check:
 
     sender: str
     id: str
-    machines: list[Machine]
+    machines: list[MachineInfo]
     new: list[str]
 
 
 @dataclass(frozen=True)
-class Links:
+class ConnectionTestReport:
     """The message with the results of one machine's connection tests, by the id of the tested machine."""
 
     sender: str
     check: str
-    links: dict[str, Link]
+    links: dict[str, ConnectionTestResult]
 
 
 @dataclass(frozen=True)
-class Stop:
+class StopSignalNotice:
     """The message that a launcher has received a stop signal.
 
     ``at_once`` is set after a second Ctrl-C: the workers are then killed without saving a checkpoint.
@@ -145,7 +145,7 @@ class Stop:
 
 
 @dataclass(frozen=True)
-class Failure:
+class WorkerFailureNotice:
     """The message that a worker has failed, with how it ended and its last output."""
 
     sender: str
@@ -154,7 +154,7 @@ class Failure:
 
 
 @dataclass(frozen=True)
-class Success:
+class WorkerSuccessNotice:
     """The message that one worker has exited with status 0, even if other workers are still running."""
 
     sender: str
@@ -162,14 +162,14 @@ class Success:
 
 
 @dataclass(frozen=True)
-class Done:
+class MachineDoneNotice:
     """The message that all workers of a machine have ended without a failure."""
 
     sender: str
 
 
 @dataclass(frozen=True)
-class Left:
+class MachineLeftNotice:
     """The message that a launcher is exiting, with the reason."""
 
     sender: str
@@ -177,7 +177,7 @@ class Left:
 
 
 @dataclass(frozen=True)
-class Lost:
+class MachineLostNotice:
     """The message that the first machine no longer receives heartbeats from ``machine``."""
 
     sender: str
@@ -185,13 +185,39 @@ class Lost:
     reason: str
 
 
-Message = Offer | Join | Full | Check | Links | Stop | Failure | Success | Done | Left | Lost
-_KINDS = {kind.__name__: kind for kind in get_args(Message)}
+Message = (
+    RunAnnouncement
+    | JoinRequest
+    | RunFullNotice
+    | ConnectionTestRequest
+    | ConnectionTestReport
+    | StopSignalNotice
+    | WorkerFailureNotice
+    | WorkerSuccessNotice
+    | MachineDoneNotice
+    | MachineLeftNotice
+    | MachineLostNotice
+)
+# The key under which each message is sent; launchers of other versions read it too.
+_KINDS: dict[str, type[Message]] = {
+    "Offer": RunAnnouncement,
+    "Join": JoinRequest,
+    "Full": RunFullNotice,
+    "Check": ConnectionTestRequest,
+    "Links": ConnectionTestReport,
+    "Stop": StopSignalNotice,
+    "Failure": WorkerFailureNotice,
+    "Success": WorkerSuccessNotice,
+    "Done": MachineDoneNotice,
+    "Left": MachineLeftNotice,
+    "Lost": MachineLostNotice,
+}
+_KEYS = {kind: key for key, kind in _KINDS.items()}
 
 
 def encode(message: Message) -> str:
     """Return a message as one line of JSON."""
-    return json.dumps({type(message).__name__: asdict(message)}) + "\n"
+    return json.dumps({_KEYS[type(message)]: asdict(message)}) + "\n"
 
 
 def decode(line: bytes) -> Message | None:

@@ -15,7 +15,7 @@ JOIN_SECONDS, SAVE_SECONDS, RESTARTS = 1800.0, 600.0, 3
 
 
 @dataclass(frozen=True)
-class Options:
+class LaunchOptions:
     """The flags of ``hf-decentral launch``; its help explains each.
 
     Attributes:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from hf_decentral.launch.addresses import CONNECT_SECONDS, describe_socket_error, open_listener
-from hf_decentral.launch.messages import Link, Machine
+from hf_decentral.launch.messages import ConnectionTestResult, MachineInfo
 
 STALLS = "small packets pass and large ones do not"
 _ECHO, _SEND, _RECEIVE = b"e", b"s", b"r"
@@ -66,7 +66,7 @@ class ProbeServer:
                     connection.sendall(data)
 
 
-def probe_links(targets: Sequence[Machine], *, rates: bool) -> dict[str, Link]:
+def probe_links(targets: Sequence[MachineInfo], *, rates: bool) -> dict[str, ConnectionTestResult]:
     """Test the connection to each target machine, and return the results by machine id.
 
     With ``rates``, also measure the bandwidths, one after the other.
@@ -83,7 +83,7 @@ def probe_links(targets: Sequence[Machine], *, rates: bool) -> dict[str, Link]:
     return links
 
 
-def _connect_to_probe_server(target: Machine, mode: bytes) -> tuple[socket.socket, str]:
+def _connect_to_probe_server(target: MachineInfo, mode: bytes) -> tuple[socket.socket, str]:
     """Return a connection to the target's probe server, and this machine's address as it sees it."""
     connection = socket.create_connection((target.address, target.probe_port), CONNECT_SECONDS)
     try:
@@ -95,18 +95,20 @@ def _connect_to_probe_server(target: Machine, mode: bytes) -> tuple[socket.socke
         raise
 
 
-def _probe_link(target: Machine) -> Link:
+def _probe_link(target: MachineInfo) -> ConnectionTestResult:
     try:
         connection, seen_as = _connect_to_probe_server(target, _ECHO)
     except OSError as error:
-        return Link(describe_socket_error(error))
+        return ConnectionTestResult(describe_socket_error(error))
     with connection:
         try:
             round_trip = min(_measure_round_trip_seconds(connection, 1) for _ in range(3))
             _measure_round_trip_seconds(connection, _LARGE)
         except OSError as error:
-            return Link(STALLS if isinstance(error, TimeoutError) else describe_socket_error(error), seen_as)
-    return Link("", seen_as, round_trip)
+            return ConnectionTestResult(
+                STALLS if isinstance(error, TimeoutError) else describe_socket_error(error), seen_as
+            )
+    return ConnectionTestResult("", seen_as, round_trip)
 
 
 def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
@@ -116,7 +118,7 @@ def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
     return time.perf_counter() - began
 
 
-def _probe_bandwidth(target: Machine, seconds: float) -> float:
+def _probe_bandwidth(target: MachineInfo, seconds: float) -> float:
     """Measure the bandwidth to and from a machine, and return the lower one in bits per second."""
     with _connect_to_probe_server(target, _SEND)[0] as connection:
         down = _measure_receive_rate(connection, seconds)

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.addresses import REFUSED, Endpoint, find_reachable_endpoint, format_endpoints
 from hf_decentral.launch.checks import LOWER_MTU, find_launch_errors, format_machine_table
-from hf_decentral.launch.messages import Check, Offer
-from hf_decentral.launch.options import Options
+from hf_decentral.launch.messages import ConnectionTestRequest, RunAnnouncement
+from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import format_count, print_message
-from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, Session
+from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
 
 _UNREACHABLE_SECONDS = 6.0
@@ -22,7 +22,7 @@ _SILENCE_ADVICE = f"look at its output. If it was running, large packets may be 
 
 
 def wait_for_first_machine(
-    endpoints: Sequence[Endpoint], options: Options, signals: StopSignalRecorder, *, again: bool
+    endpoints: Sequence[Endpoint], options: LaunchOptions, signals: StopSignalRecorder, *, again: bool
 ) -> Endpoint:
     """Return the endpoint at which the first machine listens, and wait for it if it has not started.
 
@@ -55,7 +55,9 @@ def wait_for_first_machine(
         signals.exit_if_received()
 
 
-def wait_for_run_announcement(session: Session, endpoint: Endpoint, signals: StopSignalRecorder) -> Offer:
+def wait_for_run_announcement(
+    session: LauncherSession, endpoint: Endpoint, signals: StopSignalRecorder
+) -> RunAnnouncement:
     """Wait for the first machine's announcement of the run's size and settings, and return it."""
     deadline = time.monotonic() + SILENT_BEFORE_TRAINING
     while session.state.offer is None:
@@ -70,24 +72,29 @@ def wait_for_run_announcement(session: Session, endpoint: Endpoint, signals: Sto
     return session.state.offer
 
 
-def await_admission(session: Session, offer: Offer, options: Options, signals: StopSignalRecorder) -> Check:
+def await_admission(
+    session: LauncherSession,
+    announcement: RunAnnouncement,
+    options: LaunchOptions,
+    signals: StopSignalRecorder,
+) -> ConnectionTestRequest:
     """Wait until the first machine admits this one, and return its message with the run's machines and their
     ranks.
     """
     state = session.state
-    deadline = time.monotonic() + (options.join_timeout if offer.sender == session.me else math.inf)
+    deadline = time.monotonic() + (options.join_timeout if announcement.sender == session.me else math.inf)
     while not (checks := [check for check in state.checks if session.me in check.new]):
-        _raise_if_first_machine_lost(session, offer)
+        _raise_if_first_machine_lost(session, announcement)
         if session.me in state.refused:
             raise LaunchError(
                 f"the run has no place for this machine: it has its "
-                f"{format_count(offer.machines, 'machine')}, or has ended",
+                f"{format_count(announcement.machines, 'machine')}, or has ended",
                 "a machine joins before training, or takes a lost one's place in a run with --elastic",
                 "start the run again with a larger --machines, or start another run with another --port",
             )
         if time.monotonic() > deadline:
             raise LaunchError(
-                f"only {len(state.joins) + 1} of {offer.machines} machines were there after "
+                f"only {len(state.joins) + 1} of {announcement.machines} machines were there after "
                 f"{options.join_timeout:g} s",
                 "expected the printed line to be run on each of the others",
                 "if it was, allow its port in this machine's firewall; --join-timeout waits longer",
@@ -98,18 +105,22 @@ def await_admission(session: Session, offer: Offer, options: Options, signals: S
 
 
 def await_link_check(
-    session: Session, offer: Offer, check: Check, options: Options, signals: StopSignalRecorder
+    session: LauncherSession,
+    announcement: RunAnnouncement,
+    test_request: ConnectionTestRequest,
+    options: LaunchOptions,
+    signals: StopSignalRecorder,
 ) -> None:
     """Wait for the connection tests between the machines, print the table of machines, and raise if this
     machine cannot train.
     """
     state, deadline = session.state, time.monotonic() + _CHECK_SECONDS
-    while silent := [m for m in check.machines if m.id not in state.links.get(check.id, {})]:
-        _raise_if_first_machine_lost(session, offer)
+    while silent := [m for m in test_request.machines if m.id not in state.links.get(test_request.id, {})]:
+        _raise_if_first_machine_lost(session, announcement)
         gone = [machine for machine in silent if machine.id in state.gone]
-        if gone == silent and session.me in check.new and len(check.new) == 1:
+        if gone == silent and session.me in test_request.new and len(test_request.new) == 1:
             break  # a returning machine needs only those that are still there
-        if time.monotonic() > deadline or (gone and len(check.new) > 1):
+        if time.monotonic() > deadline or (gone and len(test_request.new) > 1):
             machine = (gone or silent)[0]
             raise LaunchError(
                 f"machine {machine} did not finish the check: {state.gone.get(machine.id, 'it is silent')}",
@@ -118,17 +129,19 @@ def await_link_check(
             )
         session.poll()
         signals.exit_if_received()
-    links = state.links[check.id]
+    links = state.links[test_request.id]
     if not options.attached:
-        print_message(format_machine_table(check, links))
-    if problems := find_launch_errors(offer, check, links):
+        print_message(format_machine_table(test_request, links))
+    if problems := find_launch_errors(announcement, test_request, links):
         for problem in problems[:-1]:
             print_message(f"{type(problem).__name__}: {problem}")
         raise problems[-1]
 
 
-def _raise_if_first_machine_lost(session: Session, offer: Offer) -> None:
-    reason = session.state.gone.get(offer.sender) or session.describe_lost_contact(SILENT_BEFORE_TRAINING)
+def _raise_if_first_machine_lost(session: LauncherSession, announcement: RunAnnouncement) -> None:
+    reason = session.state.gone.get(announcement.sender) or session.describe_lost_contact(
+        SILENT_BEFORE_TRAINING
+    )
     if reason:
         raise LaunchError(
             f"the first machine was lost before training: {reason}",

@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.launch.messages import Program
-from hf_decentral.launch.options import Options
+from hf_decentral.launch.messages import ScriptDescription
+from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.versions import compute_checksum, find_versions
 from hf_decentral.run.lookup import find_module, require_file
 
@@ -24,7 +24,7 @@ _LAUNCHERS = {
 }
 
 
-def find_script(options: Options) -> list[str]:
+def find_script(options: LaunchOptions) -> list[str]:
     """Return the arguments that name the script for ``hf_decentral.run``: a path, or ``-m`` and a module.
 
     Raises:
@@ -46,7 +46,7 @@ def find_script(options: Options) -> list[str]:
     return [os.path.join(os.curdir, name) if name.startswith("-") else name]
 
 
-def describe_program(options: Options) -> Program:
+def describe_program(options: LaunchOptions) -> ScriptDescription:
     """Return the script's name, checksum, arguments and package versions, to compare between machines.
 
     The caller fills in the result's ``settings``. Raise a LaunchError if :func:`find_script` rejects the
@@ -56,7 +56,7 @@ def describe_program(options: Options) -> Program:
     name, *arguments = options.command
     path = find_module(name).origin if options.module else name
     digest = compute_checksum(Path(path)) if path and os.path.isfile(path) else name
-    return Program(name, digest, arguments, _hash_config_files(arguments), find_versions(), {})
+    return ScriptDescription(name, digest, arguments, _hash_config_files(arguments), find_versions(), {})
 
 
 def _hash_config_files(arguments: list[str]) -> dict[str, str]:

@@ -8,10 +8,20 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from hf_decentral.launch import messages
-from hf_decentral.launch.messages import Check, Failure, Join, Link, Machine, Message, Offer, Stop, Success
+from hf_decentral.launch.messages import (
+    ConnectionTestRequest,
+    ConnectionTestResult,
+    JoinRequest,
+    MachineInfo,
+    Message,
+    RunAnnouncement,
+    StopSignalNotice,
+    WorkerFailureNotice,
+    WorkerSuccessNotice,
+)
 from hf_decentral.launch.output import make_printable
 from hf_decentral.launch.probe import probe_links
-from hf_decentral.launch.store import SharedLog
+from hf_decentral.launch.store import SharedMessageLog
 
 POLL_SECONDS = 0.05
 SILENT_BEFORE_TRAINING = 10.0
@@ -19,7 +29,7 @@ SILENT_BEFORE_TRAINING = 10.0
 
 
 @dataclass
-class RunState:
+class SharedRunState:
     """The state of a multi-machine run, built from the launchers' messages. Machines are keyed by id.
 
     Attributes:
@@ -29,55 +39,57 @@ class RunState:
         gone: the machines that have left or were lost, each with the reason.
     """
 
-    offer: Offer | None = None
-    joins: dict[str, Join] = field(default_factory=dict)
+    offer: RunAnnouncement | None = None
+    joins: dict[str, JoinRequest] = field(default_factory=dict)
     refused: set[str] = field(default_factory=set)
-    machines: dict[str, Machine] = field(default_factory=dict)
-    checks: list[Check] = field(default_factory=list)
-    links: dict[str, dict[str, dict[str, Link]]] = field(default_factory=dict)
-    stops: list[Stop] = field(default_factory=list)
-    failures: list[Failure] = field(default_factory=list)
-    successes: list[Success] = field(default_factory=list)
+    machines: dict[str, MachineInfo] = field(default_factory=dict)
+    checks: list[ConnectionTestRequest] = field(default_factory=list)
+    links: dict[str, dict[str, dict[str, ConnectionTestResult]]] = field(default_factory=dict)
+    stops: list[StopSignalNotice] = field(default_factory=list)
+    failures: list[WorkerFailureNotice] = field(default_factory=list)
+    successes: list[WorkerSuccessNotice] = field(default_factory=list)
     done: set[str] = field(default_factory=set)
     gone: dict[str, str] = field(default_factory=dict)
 
-    def list_present_machines(self) -> list[Machine]:
+    def list_present_machines(self) -> list[MachineInfo]:
         """Return the admitted machines that have neither left nor been lost."""
         return [machine for machine in self.machines.values() if machine.id not in self.gone]
 
     def apply(self, message: Message) -> None:
         """Record one launcher message, such as a join request or a worker failure, in the run's state."""
         match message:
-            case Offer():
+            case RunAnnouncement():
                 self.offer = self.offer or message
-            case Join():
+            case JoinRequest():
                 self.joins[message.sender] = message
-            case messages.Full():
+            case messages.RunFullNotice():
                 self.joins.pop(message.machine, None)
                 self.refused.add(message.machine)
-            case Check():
+            case ConnectionTestRequest():
                 self.checks.append(message)
                 self.machines |= {machine.id: machine for machine in message.machines}
                 self.joins = {
                     sender: join for sender, join in self.joins.items() if sender not in message.new
                 }
-            case messages.Links():
+            case messages.ConnectionTestReport():
                 self.links.setdefault(message.check, {})[message.sender] = message.links
-            case Stop() if message.sender in self.machines:
+            case StopSignalNotice() if message.sender in self.machines:
                 self.stops.append(message)
-            case Failure() if message.sender in self.machines:
+            case WorkerFailureNotice() if message.sender in self.machines:
                 self.failures.append(message)
-            case Success() if message.sender in self.machines:
+            case WorkerSuccessNotice() if message.sender in self.machines:
                 self.successes.append(message)
-            case messages.Done():
+            case messages.MachineDoneNotice():
                 self.done.add(message.sender)
-            case messages.Left() | messages.Lost():
-                machine = message.machine if isinstance(message, messages.Lost) else message.sender
+            case messages.MachineLeftNotice() | messages.MachineLostNotice():
+                machine = (
+                    message.machine if isinstance(message, messages.MachineLostNotice) else message.sender
+                )
                 self.joins.pop(machine, None)
                 self.gone.setdefault(machine, make_printable(message.reason))
 
 
-class Session:
+class LauncherSession:
     """A launcher's connection to a run: the shared message log, and the state built from it.
 
     Attributes:
@@ -87,8 +99,8 @@ class Session:
 
     def __init__(self, address: str, port: int, me: str) -> None:
         self.me = me
-        self.state = RunState()
-        self.log = SharedLog(address, port, me)
+        self.state = SharedRunState()
+        self.log = SharedMessageLog(address, port, me)
         self.callbacks: list[Callable[[], None]] = []
 
     def poll(self) -> None:
@@ -96,7 +108,9 @@ class Session:
         time.sleep(POLL_SECONDS)
         for message in self.log.receive():
             self.state.apply(message)
-            if isinstance(message, Check) and self.me in (machine.id for machine in message.machines):
+            if isinstance(message, ConnectionTestRequest) and self.me in (
+                machine.id for machine in message.machines
+            ):
                 threading.Thread(
                     target=self._test_connections_and_post_results, args=(message,), daemon=True
                 ).start()
@@ -113,10 +127,14 @@ class Session:
 
     def leave(self, reason: str) -> None:
         """Announce that this machine leaves, and disconnect."""
-        self.log.post(messages.Left(self.me, reason))
+        self.log.post(messages.MachineLeftNotice(self.me, reason))
         self.log.close()
 
-    def _test_connections_and_post_results(self, check: Check) -> None:
-        targets = [m for m in check.machines if m.id != self.me and {m.id, self.me}.intersection(check.new)]
-        links = probe_links(targets, rates=self.me == check.sender)
-        self.log.post(messages.Links(self.me, check.id, links))
+    def _test_connections_and_post_results(self, test_request: ConnectionTestRequest) -> None:
+        targets = [
+            m
+            for m in test_request.machines
+            if m.id != self.me and {m.id, self.me}.intersection(test_request.new)
+        ]
+        links = probe_links(targets, rates=self.me == test_request.sender)
+        self.log.post(messages.ConnectionTestReport(self.me, test_request.id, links))

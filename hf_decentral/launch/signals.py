@@ -35,11 +35,11 @@ class StopSignalRecorder:
         for number, handler in self._previous.items():
             signal.signal(number, handler)
 
-    def _record_signal(self, number: int, frame: object) -> None:
+    def _record_signal(self, signum: int, frame: object) -> None:
         if not self.received:
-            self.received = int(signal.SIGTERM if number == signal.SIGHUP else number)
+            self.received = int(signal.SIGTERM if signum == signal.SIGHUP else signum)
             self._since = time.monotonic()
-        elif number == signal.SIGINT and time.monotonic() - self._since > _DUPLICATE_SECONDS:
+        elif signum == signal.SIGINT and time.monotonic() - self._since > _DUPLICATE_SECONDS:
             self.kill_requested = True
 
     def exit_if_received(self) -> None:

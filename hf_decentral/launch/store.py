@@ -45,7 +45,7 @@ def serve_tcp_store(listener: socket.socket, address: str) -> Iterator[None]:
         del server  # it has no close()
 
 
-class SharedLog:
+class SharedMessageLog:
     """One launcher's access to the message log and heartbeats that all launchers share in a TCPStore.
 
     A TCPStore call can block for many minutes if the server's machine vanishes, so a background thread makes

@@ -9,12 +9,18 @@ import time
 from collections.abc import Callable
 from textwrap import indent
 
-from hf_decentral.launch.messages import Done, Failure, Offer, Stop, Success
-from hf_decentral.launch.options import Options
+from hf_decentral.launch.messages import (
+    MachineDoneNotice,
+    RunAnnouncement,
+    StopSignalNotice,
+    WorkerFailureNotice,
+    WorkerSuccessNotice,
+)
+from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import make_printable, print_message
-from hf_decentral.launch.session import Session
+from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
-from hf_decentral.launch.workers import ProcessExit, Workers
+from hf_decentral.launch.workers import LocalWorkerProcesses, ProcessExitInfo
 
 FAILED = 1
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -29,33 +35,33 @@ _CONSEQUENCE = re.compile(
 )
 
 
-def find_root_failure(failures: list[Failure]) -> Failure | None:
+def find_root_failure(failures: list[WorkerFailureNotice]) -> WorkerFailureNotice | None:
     """Return the first worker failure that is not just a connection error caused by another failure,
     or None.
     """
     return next((failure for failure in failures if not _CONSEQUENCE.search(failure.output)), None)
 
 
-def describe_failure(session: Session, failure: Failure) -> str:
+def describe_failure(session: LauncherSession, failure: WorkerFailureNotice) -> str:
     """Return which worker failed where, and its last output."""
     where = session.state.machines[failure.sender]
     output = indent(f":\n{failure.output}", "    ").lstrip() if failure.output else "."
     return make_printable(f"On {where}, {failure.ending}{output}")
 
 
-def poll_until(session: Session, condition: Callable[[], object], seconds: float) -> None:
+def poll_until(session: LauncherSession, condition: Callable[[], object], seconds: float) -> None:
     """Poll the session until ``condition()`` is true or ``seconds`` have passed."""
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:
         session.poll()
 
 
-def read_stop_signal(end: ProcessExit) -> int:
+def read_stop_signal(end: ProcessExitInfo) -> int:
     """Return the stop signal encoded in a worker's exit status (128 + signal number), or 0 if none."""
     return end.status - 128 if end.status - 128 in STOP_SIGNALS else 0
 
 
-def _describe_stop_by_signal(stop: Stop, exits: list[ProcessExit]) -> str:
+def _describe_stop_by_signal(stop: StopSignalNotice, exits: list[ProcessExitInfo]) -> str:
     verdict = f"The run was stopped by {signal.Signals(stop.signal).name}."
     # Python turns SIGINT into an exception, for which hf_decentral.run prints the same warning.
     if any(read_stop_signal(end) or not end.status for end in exits):
@@ -63,20 +69,26 @@ def _describe_stop_by_signal(stop: Stop, exits: list[ProcessExit]) -> str:
     return f"{verdict} The script did not handle the signal: expect no new checkpoint."
 
 
-class Supervisor:
+class WorkerSupervisor:
     """Runs this machine's workers until all machines are done, a signal stops them, or one fails."""
 
-    def __init__(self, session: Session, offer: Offer, options: Options, signals: StopSignalRecorder) -> None:
+    def __init__(
+        self,
+        session: LauncherSession,
+        offer: RunAnnouncement,
+        options: LaunchOptions,
+        signals: StopSignalRecorder,
+    ) -> None:
         self._session, self._offer, self._options, self._signals = session, offer, options, signals
         self._state = session.state
-        self._own: list[Failure] = []
-        self._stop: Stop | None = None
+        self._own: list[WorkerFailureNotice] = []
+        self._stop: StopSignalNotice | None = None
         self._deadline = math.inf
         self._seen = 0
         self._done = False
         self._remind_at: float | None = None
 
-    def run(self, start: Callable[[], Workers]) -> int:
+    def run(self, start: Callable[[], LocalWorkerProcesses]) -> int:
         """Start the workers, watch them until the run ends, and return the launcher's exit status."""
         workers = start()
         try:
@@ -87,7 +99,7 @@ class Supervisor:
             print_message(verdict)
         return status
 
-    def _watch_workers(self, workers: Workers) -> tuple[int, str]:
+    def _watch_workers(self, workers: LocalWorkerProcesses) -> tuple[int, str]:
         state = self._state
         while True:
             self._session.poll()
@@ -99,7 +111,7 @@ class Supervisor:
             if state.done >= state.machines.keys():
                 return 0, "The run has finished on all machines."
             if self._signals.kill_requested:
-                self._session.log.post(Stop(self._session.me, int(signal.SIGINT), True))
+                self._session.log.post(StopSignalNotice(self._session.me, int(signal.SIGINT), True))
             if self._signals.kill_requested or any(other.at_once for other in state.stops):
                 return 128 + signal.SIGINT, "Stopped at once by a second Ctrl-C. Earlier checkpoints remain."
             if time.monotonic() > self._deadline:
@@ -108,14 +120,14 @@ class Supervisor:
             if state.failures or self._own or self._describe_lost_machine():
                 return FAILED, self._abort_run(workers)
 
-    def _forward_stop_signals(self, workers: Workers) -> None:
+    def _forward_stop_signals(self, workers: LocalWorkerProcesses) -> None:
         if self._stop:
             return
         # A scheduler may signal the workers themselves.
         number = self._signals.received or max(map(read_stop_signal, workers.poll()), default=0)
         stops = [stop for stop in self._state.stops if stop.signal in STOP_SIGNALS]
         if number and not stops:
-            stops = [Stop(self._session.me, number, False)]
+            stops = [StopSignalNotice(self._session.me, number, False)]
             self._session.log.post(stops[0])
         if stops:
             self._stop, self._deadline = stops[0], time.monotonic() + self._options.save_timeout
@@ -126,10 +138,10 @@ class Supervisor:
                     f"\n{name} on {where}: waiting for the workers to save. A second Ctrl-C kills them."
                 )
 
-    def _announce_worker_exits(self, workers: Workers) -> None:
+    def _announce_worker_exits(self, workers: LocalWorkerProcesses) -> None:
         ended, exits = workers.have_ended(), workers.poll()
         for end in exits[self._seen :]:
-            failure = Failure(self._session.me, end.describe(), end.get_output_excerpt())
+            failure = WorkerFailureNotice(self._session.me, end.describe(), end.get_output_excerpt())
             by_signal = (
                 read_stop_signal(end) or -end.status in STOP_SIGNALS or not find_root_failure([failure])
             )
@@ -137,11 +149,11 @@ class Supervisor:
                 self._own.append(failure)
                 self._session.log.post(failure)
             elif not end.status:
-                self._session.log.post(Success(self._session.me, end.describe()))
+                self._session.log.post(WorkerSuccessNotice(self._session.me, end.describe()))
         self._seen = len(exits)
         if ended and not self._own and not self._done:
             self._done = True
-            self._session.log.post(Done(self._session.me))
+            self._session.log.post(MachineDoneNotice(self._session.me))
 
     def _describe_first_clean_exit(self) -> str:
         first = self._state.successes[0]
@@ -171,7 +183,7 @@ class Supervisor:
             lost = {key: why for key, why in lost.items() if key not in state.done}
         return next((f"Machine {state.machines[key]} was lost: {why}." for key, why in lost.items()), "")
 
-    def _abort_run(self, workers: Workers) -> str:
+    def _abort_run(self, workers: LocalWorkerProcesses) -> str:
         """Stop this machine's workers after a failure, and return a message with its most likely cause."""
         state, session = self._state, self._session
 

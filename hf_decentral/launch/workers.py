@@ -48,7 +48,7 @@ def _is_alive(process: psutil.Process) -> bool:
 
 
 @dataclass(frozen=True)
-class ProcessExit:
+class ProcessExitInfo:
     """How a process ended. A negative status is the signal that killed it."""
 
     process: str
@@ -75,7 +75,7 @@ class ProcessExit:
         return "\n".join(lines[starts[-1] :][-_TRACEBACK_LINES:] if starts else lines[-_OTHER_LINES:])
 
 
-class Workers:
+class LocalWorkerProcesses:
     """This machine's worker processes, started under torchrun. Always call :meth:`kill` at the end.
 
     Args:
@@ -89,7 +89,7 @@ class Workers:
     ) -> None:
         self._processes = processes
         self._signalled = False
-        self._exits: dict[int, ProcessExit] = {}
+        self._exits: dict[int, ProcessExitInfo] = {}
         self._temporary = tempfile.TemporaryDirectory(prefix="hf-decentral-", ignore_cleanup_errors=True)
         folder = self._folder = self._temporary.name
         self._lock = os.open(folder, os.O_RDONLY)
@@ -100,7 +100,7 @@ class Workers:
         worker = [python, "-I", "-S", guard.__file__, folder, python, "-u", "-m", *words]
         self._torchrun = start_child([*torchrun, *escape_for_torchrun(worker)], env=os.environ | variables)
 
-    def poll(self) -> list[ProcessExit]:
+    def poll(self) -> list[ProcessExitInfo]:
         """Return the exit records of the workers that have ended so far, in order, plus torchrun's if it
         ended early.
         """
@@ -108,22 +108,22 @@ class Workers:
         for rank in set(range(self._processes)) - self._exits.keys():
             with suppress(FileNotFoundError):
                 report = json.loads(Path(self._folder, f"{rank}.json").read_text())
-                self._exits[rank] = ProcessExit(
+                self._exits[rank] = ProcessExitInfo(
                     f"worker {report['rank']}", report["status"], report["output"]
                 )
         if status is not None and len(self._exits) < self._processes:
-            return [*self._exits.values(), ProcessExit("torchrun", status, "")]
+            return [*self._exits.values(), ProcessExitInfo("torchrun", status, "")]
         return list(self._exits.values())
 
     def have_ended(self) -> bool:
         """Return whether all of this machine's workers have exited."""
         return len(self.poll()) >= self._processes or self._torchrun.returncode is not None
 
-    def send_signal(self, number: int) -> None:
+    def send_signal(self, signum: int) -> None:
         """Send a signal to the workers. Calls after the first do nothing."""
         if not self._signalled:
             self._signalled = True
-            guard.write_atomically(os.path.join(self._folder, guard.SIGNAL_FILE), str(int(number)))
+            guard.write_atomically(os.path.join(self._folder, guard.SIGNAL_FILE), str(int(signum)))
 
     def kill(self) -> None:
         """Kill torchrun and everything below it."""

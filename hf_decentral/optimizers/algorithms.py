@@ -8,7 +8,7 @@ from typing import Any
 
 from hf_decentral.averaging import OPTIONAL_CODECS
 from hf_decentral.errors import SettingsError, out_of_range, unsupported_period_error
-from hf_decentral.names import NameTable, split_outside_parentheses
+from hf_decentral.names import NameRegistry, split_outside_parentheses
 
 
 @dataclass(frozen=True)
@@ -153,7 +153,7 @@ def _unchangeable_setting_error(
 
 _ASYNCHRONOUS = "its workers step and communicate asynchronously, each at its own pace"
 
-TABLE = NameTable(
+TABLE = NameRegistry(
     "algorithm",
     {
         "accumadam": Algorithm(

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import DecentralizedError, ParameterError, SettingsError, out_of_range, unknown_name
-from hf_decentral.names import NameTable, import_object
-from hf_decentral.names import Row as AnyRow
+from hf_decentral.names import NameRegistry, import_object
+from hf_decentral.names import RegistryEntry as AnyRow
 
 if TYPE_CHECKING:
     from torch import nn
@@ -39,7 +39,7 @@ class OptimizerEntry(AnyRow):
         return import_object(self.model_home) if self.model_home else None
 
 
-OPTIMIZERS = NameTable(
+OPTIMIZERS = NameRegistry(
     "optimizer",
     {
         "accumadam": OptimizerEntry(".optimizers.accum_adam.AccumAdam"),
@@ -71,11 +71,11 @@ def get_row(name: str) -> OptimizerEntry:
     return OPTIMIZERS[_resolve_optimizer_name(name)]
 
 
-def check_settings(name: str, given: dict[str, Any]) -> None:
+def check_settings(name: str, settings: dict[str, Any]) -> None:
     """Raise a SettingsError unless the optimizer takes all the given settings."""
     key = _resolve_optimizer_name(name)
     known = list_settings(key)
-    for setting, value in given.items():
+    for setting, value in settings.items():
         if setting in WINDOW and setting not in known:
             with_window = [other for other in OPTIMIZERS if setting in list_settings(other)]
             raise SettingsError(

@@ -21,17 +21,17 @@ from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto, replace_auto_topology
-from hf_decentral.engine.attach import replan, restore_plan
+from hf_decentral.engine.attach import restore_plan, switch_topology
 from hf_decentral.engine.handshake import build_on_all_ranks
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.engine.registry import list_handles
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, checkpoint_mismatch_error
-from hf_decentral.log import show
+from hf_decentral.log import print_status
 from hf_decentral.plugin.trial import (
     MIN_RESUMED_STEPS,
     TRIAL_STEPS,
     Choices,
-    TimingTrial,
+    StepTimingTrial,
     build_idle_topology,
     describe_measured_cluster,
     measure_cluster_after_trial,
@@ -40,7 +40,7 @@ from hf_decentral.timing import choose
 from hf_decentral.timing.assumed import matches_model_size
 from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
-from hf_decentral.timing.measured import Measured, read_cluster_file, serialize_cluster
+from hf_decentral.timing.measured import ClusterProfile, read_cluster_file, serialize_cluster
 from hf_decentral.transport import find_hosts
 
 State = dict[str, Any]
@@ -50,7 +50,7 @@ _PATIENCE = 4  # smaller optimizers wait this many trial lengths for the largest
 
 
 @dataclass(frozen=True)
-class AutoChoice:
+class AutoTopologyChoice:
     """The chosen topology and averaging, as ``decentralize()`` takes them, with an explanation."""
 
     topology: str
@@ -68,18 +68,20 @@ class TopologyChooser:
         self._settings = settings
         self._workers = workers
         self._first = first
-        self._trials: list[TimingTrial] = []
-        self._finished: list[weakref.ref[TimingTrial]] = []  # each lives as long as its optimizer
+        self._trials: list[StepTimingTrial] = []
+        self._finished: list[weakref.ref[StepTimingTrial]] = []  # each lives as long as its optimizer
         self._hosts: tuple[int, ...] | None = None
         self._largest = 0
-        self.chosen: AutoChoice | None = None
+        self.chosen: AutoTopologyChoice | None = None
         self.on_choice: Callable[[], None] = lambda: None
         if workers == 1:
             why = "one worker has nobody to average with: there is nothing to plan"
             if settings.write_cluster is not None:
                 why += f", and nothing is written to {settings.write_cluster}"
             self._set_chosen_topology(
-                AutoChoice(self._replace_auto_in_topology(_SINGLE_WORKER_TOPOLOGY), settings.averaging, why)
+                AutoTopologyChoice(
+                    self._replace_auto_in_topology(_SINGLE_WORKER_TOPOLOGY), settings.averaging, why
+                )
             )
 
     def to_arguments(self) -> dict[str, Any]:
@@ -91,20 +93,20 @@ class TopologyChooser:
             return {"topology": self.chosen.topology, "averaging": self.chosen.averaging}
         return {"topology": build_idle_topology(self._settings.topology, self._workers), "averaging": PLAIN}
 
-    def watch(self, optimizer: Optimizer, model: nn.Module | None, largest: int) -> None:
+    def start_timing(self, optimizer: Optimizer, model: nn.Module | None, max_param_bytes: int) -> None:
         """Start timing an optimizer's steps, so that its topology can be chosen from the step times.
 
         If the settings name a file of saved cluster measurements, the topology is chosen from it at once, and
-        the call is collective. ``largest`` is the size in bytes of the parameters of the run's largest
+        the call is collective. ``max_param_bytes`` is the size in bytes of the parameters of the run's largest
         optimizer; it is checked against the model size in that file.
 
         Raises:
             SettingsError: no topology supports the settings, or the file is for another cluster or model.
         """
-        self._largest = largest
+        self._largest = max_param_bytes
         # Drop the trials of optimizers that were replaced.
         self._trials = [trial for trial in self._trials if trial.handle in list_handles()]
-        trial = TimingTrial(optimizer, model, self._switch_topology_when_ready)
+        trial = StepTimingTrial(optimizer, model, self._switch_topology_when_ready)
         self._trials.append(trial)
         if not trial.is_active:
             return
@@ -161,7 +163,7 @@ class TopologyChooser:
         build_on_all_ranks(transport, make, lambda plans: (("the plan of the checkpoint", str(plans)),))
         self.chosen = None
         if known is not None:
-            self._set_chosen_topology(AutoChoice(*known, "restored from the checkpoint"))
+            self._set_chosen_topology(AutoTopologyChoice(*known, "restored from the checkpoint"))
         trials = {id(trial.optimizer): trial for trial in self._trials}
         for optimizer, plan in zip(optimizers, plans, strict=True):
             if id(optimizer) in trials:
@@ -170,7 +172,7 @@ class TopologyChooser:
                 )
 
     def _restore_optimizer_topology(
-        self, trial: TimingTrial, topology: str, averaging: str, steps: int
+        self, trial: StepTimingTrial, topology: str, averaging: str, steps: int
     ) -> None:
         trial.stop_timing()
         if not is_auto(topology):
@@ -182,7 +184,7 @@ class TopologyChooser:
         elif self.chosen is None:
             trial.start_timing(steps)
 
-    def _switch_topology_when_ready(self, trial: TimingTrial) -> None:
+    def _switch_topology_when_ready(self, trial: StepTimingTrial) -> None:
         """Choose the topology once enough steps are timed (collective), and switch this optimizer to it.
 
         Each optimizer switches at the end of its own step, when its parameters are not in use.
@@ -192,7 +194,9 @@ class TopologyChooser:
         if self.chosen is None and trial.steps_past_end >= patience:
             self._measure_and_choose_topology()
         if self.chosen is not None:
-            replan(trial.handle, self.chosen.topology, self.chosen.averaging, hosts=self._get_hosts(trial))
+            switch_topology(
+                trial.handle, self.chosen.topology, self.chosen.averaging, hosts=self._get_hosts(trial)
+            )
 
     def _measure_and_choose_topology(self) -> None:
         """Measure the network, and adopt the topology and averaging that worker 0 picks. Collective."""
@@ -209,7 +213,7 @@ class TopologyChooser:
             trial, hosts, [name for name in methods if name in METHODS], gradients=writes
         )
 
-        def make() -> AutoChoice | None:
+        def make() -> AutoTopologyChoice | None:
             if transport.local[0] != 0:
                 return None
             try:
@@ -222,27 +226,29 @@ class TopologyChooser:
                     self._replace_auto_in_topology(_FALLBACK_TOPOLOGY),
                 )
                 why = f"nothing could be measured ({' '.join(str(error).split())})"
-                return AutoChoice(usual if usual in names else names[0], self._settings.averaging, why)
+                return AutoTopologyChoice(
+                    usual if usual in names else names[0], self._settings.averaging, why
+                )
 
         self._set_chosen_topology(transport.gather(build_on_all_ranks(transport, make, lambda choice: ()))[0])
 
-    def _write_cluster_file(self, measurements: Measured) -> None:
+    def _write_cluster_file(self, measurements: ClusterProfile) -> None:
         """Write the measurements to the ``write_cluster`` path, if set. A failure is only logged."""
         if self._settings.write_cluster is None:
             return
         path = Path(self._settings.write_cluster).expanduser()
         try:
             files.write_json(path, serialize_cluster(measurements))
-            show(f"wrote the cluster measurements to {path}, for hf-decentral plan --cluster")
+            print_status(f"wrote the cluster measurements to {path}, for hf-decentral plan --cluster")
         except SettingsError as error:
-            show(str(error))
+            print_status(str(error))
 
-    def _choose_topology_from_file(self, trial: TimingTrial) -> None:
+    def _choose_topology_from_file(self, trial: StepTimingTrial) -> None:
         """Choose the topology from saved cluster measurements, which must match this run. Collective."""
         transport, hosts = trial.handle.transport, self._get_hosts(trial)
         path = Path(str(self._settings.cluster)).expanduser()
 
-        def make() -> AutoChoice:
+        def make() -> AutoTopologyChoice:
             measured = read_cluster_file(path)
             if [*map(measured.hosts.index, measured.hosts)] != [*map(hosts.index, hosts)]:
                 raise SettingsError(
@@ -270,13 +276,13 @@ class TopologyChooser:
         # No averaging is needed first: all workers start with equal parameters.
         restore_plan(trial.handle, choice.topology, choice.averaging, hosts=hosts)
 
-    def _pick_best_topology(self, measured: Measured, trial: TimingTrial) -> AutoChoice:
+    def _pick_best_topology(self, profile: ClusterProfile, trial: StepTimingTrial) -> AutoTopologyChoice:
         names, averagings = self._get_candidate_topologies(trial)
         order, delay = self._settings.order, self._settings.delay
-        choice = choose(measured, topologies=names, averagings=averagings, order=order, delay=delay)
-        return AutoChoice(choice.topology, choice.codec, choice.why)
+        choice = choose(profile, topologies=names, averagings=averagings, order=order, delay=delay)
+        return AutoTopologyChoice(choice.topology, choice.codec, choice.why)
 
-    def _get_candidate_topologies(self, trial: TimingTrial) -> Choices:
+    def _get_candidate_topologies(self, trial: StepTimingTrial) -> Choices:
         """Return the candidate topologies and averaging methods that the settings and optimizer allow.
 
         Raises:
@@ -286,7 +292,7 @@ class TopologyChooser:
             trial.choices = self._find_candidate_topologies(trial)
         return trial.choices
 
-    def _find_candidate_topologies(self, trial: TimingTrial) -> Choices:
+    def _find_candidate_topologies(self, trial: StepTimingTrial) -> Choices:
         settings = self._settings
         plain = settings.topology == AUTO  # schedules such as every(...) cannot be nested
         names = [self._replace_auto_in_topology(name) for name in TOPOLOGIES if plain or "(" not in name]
@@ -308,7 +314,9 @@ class TopologyChooser:
         )
         return compatible, None if usual else [PLAIN]
 
-    def _find_settings_conflict(self, topology: str, averaging: str, trial: TimingTrial) -> Exception | None:
+    def _find_settings_conflict(
+        self, topology: str, averaging: str, trial: StepTimingTrial
+    ) -> Exception | None:
         s, hosts = self._settings, self._get_hosts(trial)
         try:
             plan = make_plan(topology, s.order, averaging, self._workers, hosts, s.bucket_mb, s.delay)
@@ -320,7 +328,7 @@ class TopologyChooser:
     def _replace_auto_in_topology(self, choice: str) -> str:
         return replace_auto_topology(self._settings.topology, choice)
 
-    def _get_hosts(self, trial: TimingTrial) -> tuple[int, ...]:
+    def _get_hosts(self, trial: StepTimingTrial) -> tuple[int, ...]:
         """Return the host of each worker. The first call is collective."""
         if self._hosts is None:
             counts = self._settings.hosts
@@ -328,13 +336,13 @@ class TopologyChooser:
             self._hosts = known or find_hosts(trial.handle.transport) or tuple(range(self._workers))
         return self._hosts
 
-    def _set_chosen_topology(self, choice: AutoChoice) -> None:
+    def _set_chosen_topology(self, choice: AutoTopologyChoice) -> None:
         self.chosen = choice
         self.on_choice()
         for trial in self._trials:
             trial.stop_timing()
         if self._first:
-            show(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
+            print_status(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
 
 
 def _describe_workers_per_host(hosts: Sequence[int]) -> str:

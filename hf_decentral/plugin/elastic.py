@@ -49,7 +49,7 @@ def make_handler(run: Settings, config: SyncConfig) -> ElasticHandler:
 
 
 def _check_elastic_gossip_settings(settings: Settings) -> None:
-    if settings.auto or settings.strategy.switch_step is not None:
+    if settings.has_auto_topology or settings.strategy.switch_step is not None:
         raise make_unsupported_error(
             f"topology={settings.topology!r}", "expected 'allreduce' or a gossip topology by name"
         )
@@ -75,7 +75,7 @@ def _check_topology_survives_host_loss(name: str, elastic: ElasticConfig) -> Non
             )
 
 
-class ElasticReport(RunReport):
+class ElasticRunReport(RunReport):
     """The start message and final report of one host in a fault-tolerant (lighthouse) run."""
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
@@ -96,7 +96,7 @@ class ElasticReport(RunReport):
         if self._rank:
             return None
         tally, slot = self._tally, self._settings.slot or 0
-        own = tally.totals()
+        own = tally.get_totals()
         seconds = tally.others | {slot: own.compute_seconds}
         names, note = {k: f"slot {k}" for k in seconds}, f", on slot {slot} ({socket.gethostname()})"
         return RunSummary("host", [[own]], seconds, names, tally.link, tally.faults, note)

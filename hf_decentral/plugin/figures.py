@@ -8,7 +8,7 @@ from statistics import fmean
 
 from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.plugin.start_line import PREFIX
-from hf_decentral.transport.link_test import Link
+from hf_decentral.transport.link_test import LinkBandwidth
 
 KEY_PREFIX = "sync_"
 _BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
@@ -34,7 +34,7 @@ class RunSummary:
     totals: Sequence[Sequence[TrainingTotals]]
     compute_seconds: Mapping[int, float]
     names: Mapping[int, str]
-    link: Link | None = None
+    link: LinkBandwidth | None = None
     faults: HostFaultCounts | None = None
     note: str = ""
     is_ddp: bool = False
@@ -71,7 +71,10 @@ def _find_slowest_host(seconds: Mapping[int, float]) -> dict[str, float]:
 
 
 def _estimate_ddp_step_time(
-    run: RunSummary, link: Link, process_totals: Sequence[TrainingTotals], metrics: Mapping[str, float]
+    run: RunSummary,
+    link: LinkBandwidth,
+    process_totals: Sequence[TrainingTotals],
+    metrics: Mapping[str, float],
 ) -> dict[str, float]:
     """Estimate lower and upper bounds for the time that a step would take with plain DDP on this link.
 
@@ -89,9 +92,9 @@ def _estimate_ddp_step_time(
     return {"ddp_step_seconds_min": busy + exposed, "ddp_step_seconds_max": longest}
 
 
-def format_report(run: RunSummary, figures: Mapping[str, float]) -> str:
+def format_report(run: RunSummary, metrics: Mapping[str, float]) -> str:
     """Return the text of the end-of-run report: step time, bytes sent, waiting, and a comparison with DDP."""
-    known = {name.removeprefix(KEY_PREFIX): value for name, value in figures.items()}
+    known = {name.removeprefix(KEY_PREFIX): value for name, value in metrics.items()}
     steps = max(totals.steps for unit in run.totals for totals in unit)
     if "step_seconds" not in known:
         return f"{PREFIX} one step is too few for a report."
@@ -132,7 +135,7 @@ def _describe_model_averaging_traffic(metrics: Mapping[str, float]) -> str:
     return f"{_format_with_unit(averaged, 'B')} to average all replicas, as for evaluations and checkpoints"
 
 
-def _describe_link_bandwidth(link: Link | None) -> str:
+def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
     if link is None:
         return ""
     rate = _format_with_unit(link.bits_per_second, "bit/s")

@@ -19,7 +19,7 @@ class Meter:
     """A stopwatch for training, with the plugin's counts of bytes and waiting.
 
     It times spans of several steps, because synchronizing a GPU after each step would slow training down.
-    Call :meth:`lap` before logging, and put validations and checkpoints between :meth:`stop` and
+    Call :meth:`update_totals` before logging, and put validations and checkpoints between :meth:`stop` and
     :meth:`start`.
     """
 
@@ -35,7 +35,7 @@ class Meter:
         self._began, self._step = read_clock(self._plugin.accelerator.device), step
         self._waited_at_start = self._plugin.waited_seconds
 
-    def lap(self, step: int) -> None:
+    def update_totals(self, step: int) -> None:
         """Add the time and bytes up to ``step`` to the totals, without pausing the clock or gossip."""
         began, steps, waited = self._began, step - self._step, self._waited_at_start
         self.start(step)
@@ -48,9 +48,9 @@ class Meter:
         """Pause the clock, after waiting for pending gossip communication so that it is timed too."""
         for handle in () if stopping.is_saving_after_signal() else self._plugin.handles:
             handle.finish()
-        self.lap(step)
+        self.update_totals(step)
 
-    def count_mean(self, model: nn.Module) -> None:
+    def count_averaging_bytes(self, model: nn.Module) -> None:
         """Add the traffic of averaging ``model`` once over all workers to the count of sent bytes.
 
         The traffic of this ``plugin.average_parameters()`` call is computed as for a ring All-Reduce.
@@ -107,7 +107,7 @@ def estimate_distance(plugin: DecentralizedPlugin) -> float:
     params = (p for optimizer in plugin.handler.optimizers for p in get_params(optimizer))
     for number, p in enumerate(dict.fromkeys(params)):
         if p.requires_grad:
-            sketcher.add(
+            sketcher.add_to_sketch(
                 to_local(p).flatten()[None],
                 number,
                 sketch,

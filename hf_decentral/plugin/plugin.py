@@ -28,7 +28,7 @@ from torch.utils.data import DataLoader
 from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import LoopSignalHandler
-from hf_decentral.checkpoint.progress import StepProgress
+from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.state import load_state, save_state
 from hf_decentral.codecs.formats import PLAIN, QUANTIZED
 from hf_decentral.config.hosts import assign_training_hosts
@@ -96,7 +96,7 @@ class DecentralizedPlugin:
         self._accelerator: Accelerator | None = None
         self.axis: DeviceMesh | None = None
         self.auto: TopologyChooser | None = None
-        self.progress = StepProgress()
+        self.progress = CompletedStepCounter()
         self._shard_was_called = False
 
     def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
@@ -143,11 +143,11 @@ class DecentralizedPlugin:
     def _patch_accelerator(self, accelerator: Accelerator, report_class: type[RunReport]) -> None:
         shown = replace(self.settings, topology=self.topology)
         self.report = report_class(self._handler, shown, make_tracker_logger(accelerator))
-        if self.settings.auto:
+        if self.settings.has_auto_topology:
             from hf_decentral.plugin.auto import TopologyChooser  # only such a run loads the planner
 
             self.auto = TopologyChooser(self.settings, self.workers, accelerator.is_main_process)
-            self.auto.on_choice = self._handler.tally.restart  # the first steps only measure
+            self.auto.on_choice = self._handler.tally.reset  # the first steps only measure
         AcceleratorPatches(
             accelerator, self._handler, self.average_parameters, self.check_agreement, self.auto, self.report
         )
@@ -170,16 +170,16 @@ class DecentralizedPlugin:
             from hf_decentral.plugin import elastic
 
             elastic.check_unsharded(accelerator, self._topology_object)
-            return elastic.make_handler(run, config), elastic.ElasticReport
+            return elastic.make_handler(run, config), elastic.ElasticRunReport
         if not strategy.gossips:
             return AllReduceHandler(config), RunReport
         if strategy.switch_step is None:
             from hf_decentral.engine.gossip_handler import GossipHandler
 
             return GossipHandler(config, self._get_gossip_options), RunReport
-        from hf_decentral.engine.switch_handler import SwitchHandler
+        from hf_decentral.engine.switch_handler import GossipThenAllReduceHandler
 
-        return SwitchHandler(config, self._get_gossip_options, strategy.switch_step), RunReport
+        return GossipThenAllReduceHandler(config, self._get_gossip_options, strategy.switch_step), RunReport
 
     @property
     def _strategy(self) -> Strategy:
@@ -213,7 +213,7 @@ class DecentralizedPlugin:
         """Refuse settings that workers sharded by FSDP2 do not support."""
         if self.axis is None:
             return
-        if self.settings.auto or self._strategy.switch_step is not None:
+        if self.settings.has_auto_topology or self._strategy.switch_step is not None:
             raise SettingsError(
                 f"topology={self.settings.topology!r} was given for sharded workers",
                 "expected a fixed topology, without auto or a switch to allreduce",
@@ -403,7 +403,7 @@ class DecentralizedPlugin:
     @property
     def publishes(self) -> bool:
         """Whether this process saves and logs: the main one, on the first live host of an elastic run."""
-        return bool(self.accelerator.is_main_process) and self.handler.publishes
+        return bool(self.accelerator.is_main_process) and self.handler.writes_final_outputs
 
     def shard(self, dataset: Any) -> Any:
         """Return this host's share of a DataLoader or data set in an elastic run; otherwise all of it.
@@ -439,7 +439,7 @@ class DecentralizedPlugin:
             self.accelerator.step = 0
         objects = collect_loop_state(self.accelerator, self.progress.seeds)
         steps = self.handler.iterate_steps(start, total, objects, same or {})
-        yield from self.progress.count(steps, [held.optimizer for held in self.accelerator._optimizers])
+        yield from self.progress.track_steps(steps, [held.optimizer for held in self.accelerator._optimizers])
         self.average_parameters()
 
     def batches(
@@ -467,7 +467,7 @@ class DecentralizedPlugin:
             Preempted: a SystemExit with status 143 (130 after Ctrl-C), once the checkpoint is complete.
         """
         with self.translate_errors():
-            self._preemption.check(save)
+            self._preemption.exit_if_preempted(save)
         self.handler.save_on_signal = self._preemption.make_save_function(save)
 
     def gather(self, value: Any) -> list[Any]:

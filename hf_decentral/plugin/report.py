@@ -30,7 +30,7 @@ from hf_decentral.config.settings import Settings
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.engine.tally import TrainingTotals
-from hf_decentral.log import show
+from hf_decentral.log import print_status
 from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link
@@ -94,22 +94,29 @@ class RunReport:
         hosts = list(handler.config.hosts or assign_host_numbers(places[::devices]))
         self._rank = dist.get_rank() if len(places) > 1 else 0
         if self._rank == 0:
-            show(self._describe_run(workers, len(places), len(set(hosts)), sharding))
+            print_status(self._describe_run(workers, len(places), len(set(hosts)), sharding))
         if self._rank == 0 and self.remark:
-            show(self.remark)
-        self._start_traffic_accounting(handler, device, hosts, everybody, counts=workers > 1 and not sharding)
+            print_status(self.remark)
+        self._start_traffic_accounting(
+            handler, device, hosts, everybody, count_traffic=workers > 1 and not sharding
+        )
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         return describe_run(self._settings, workers, processes, hosts, sharding)
 
     def _start_traffic_accounting(
-        self, handler: SyncHandler, device: torch.device, hosts: list[int], everybody: list[Any], counts: bool
+        self,
+        handler: SyncHandler,
+        device: torch.device,
+        hosts: list[int],
+        rank_infos: list[Any],
+        count_traffic: bool,
     ) -> None:
-        places, sizes, tokens = zip(*everybody, strict=True)
+        places, sizes, tokens = zip(*rank_infos, strict=True)
         workers, devices = len(hosts), len(places) // len(hosts)
         self._unit, units = ("host", hosts) if len(set(hosts)) > 1 else ("worker", list(range(workers)))
         self._units = [unit for unit in units for _ in range(devices)]
-        if not counts:
+        if not count_traffic:
             return
         for unit, (name, _) in zip(self._units, places, strict=True):
             self._names[unit] = f"host {unit} ({name})" if self._unit == "host" else f"worker {unit}"
@@ -132,20 +139,20 @@ class RunReport:
 
     def discard(self) -> None:
         """Drop the steps counted so far without reporting them, as after an error."""
-        self._tally.restart()
+        self._tally.reset()
         self._result = None
         _unfinished.pop(self, None)
         if not _unfinished:
             atexit.unregister(_finish_reports_at_exit)
 
-    def figures(self) -> Figures:
+    def compute_metrics(self) -> Figures:
         """Return the run's time and traffic metrics on rank 0, cached for :meth:`finish` to report."""
         if self not in _unfinished or os.getpid() != self._pid:
             return {}
         if self._result is None:
             self._result = {}, ""
             with _suppress_errors():
-                if self._tally.totals().steps and (run := self._collect_summary()) is not None:
+                if self._tally.get_totals().steps and (run := self._collect_summary()) is not None:
                     figures = compute_run_metrics(run)
                     self._result = figures, format_report(run, figures)
         return self._result[0]
@@ -155,17 +162,17 @@ class RunReport:
 
         All processes should call it, but it is not collective, and it never raises.
         """
-        figures = self.figures()
+        figures = self.compute_metrics()
         with _suppress_errors():
             if self._result is not None and self._result[1]:
-                show(self._result[1])
+                print_status(self._result[1])
             if figures and log and self._log is not None:
                 self._log(figures)
         self.discard()
         return figures
 
     def _collect_summary(self) -> RunSummary | None:
-        own, tally = self._tally.totals(), self._tally
+        own, tally = self._tally.get_totals(), self._tally
         self._round += 1
         if self._rank:
             self._store.set(f"{self._round}/{self._rank}", json.dumps(asdict(own)))

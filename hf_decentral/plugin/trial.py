@@ -17,8 +17,8 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.timing.calibration import RawMeasurements, measure_cluster
 from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
-from hf_decentral.timing.measured import Measured
-from hf_decentral.timing.timers import StepSummary, StepTimer
+from hf_decentral.timing.measured import ClusterProfile
+from hf_decentral.timing.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.topology.base import Topology
 
 # The time budgets for probing links and timing codecs, in steps: together 1 % of a 400-step run. They are
@@ -39,10 +39,10 @@ Choices = tuple[list[str], list[str] | None]
 
 def build_idle_topology(name: str, workers: int) -> Topology:
     """Return a topology in which no worker communicates, used while ``"auto"`` times the first steps."""
-    return Topology.cycle(name, [Round.identity(workers)])
+    return Topology.from_rounds(name, [Round.identity(workers)])
 
 
-class TimingTrial:
+class StepTimingTrial:
     """Times the first steps of one optimizer, so that ``topology="auto"`` can choose from the step times.
 
     ``after`` is a callback that all workers run after each of these steps. ``choices`` caches the topologies
@@ -50,11 +50,11 @@ class TimingTrial:
     """
 
     def __init__(
-        self, optimizer: Optimizer, model: nn.Module | None, after: Callable[[TimingTrial], None]
+        self, optimizer: Optimizer, model: nn.Module | None, after: Callable[[StepTimingTrial], None]
     ) -> None:
         self.optimizer = optimizer
         self.handle: Gossip = gossip(optimizer)
-        self.timer: StepTimer | None = None
+        self.timer: StepPhaseTimer | None = None
         self.choices: Choices | None = None
         self.model = model
         self._on_step = after
@@ -91,12 +91,12 @@ class TimingTrial:
         """Start timing the optimizer's next ``steps`` steps."""
         self.stop_timing()
         self._first_step, self._length = None, steps
-        self.timer = StepTimer(self.optimizer, self.model)
+        self.timer = StepPhaseTimer(self.optimizer, self.model)
 
-    def summarize_steps(self) -> StepSummary:
+    def summarize_steps(self) -> StepTimeSummary:
         """Return a summary of the timed steps, waiting for the GPU to finish them."""
         return (
-            StepSummary((), (), None, (), self.parameter_bytes)
+            StepTimeSummary((), (), None, (), self.parameter_bytes)
             if self.timer is None
             else self.timer.summarize()
         )
@@ -126,7 +126,7 @@ class TimingTrial:
 
 
 def measure_cluster_after_trial(
-    trial: TimingTrial, hosts: tuple[int, ...], methods: Sequence[str], gradients: bool = False
+    trial: StepTimingTrial, hosts: tuple[int, ...], methods: Sequence[str], gradients: bool = False
 ) -> RawMeasurements:
     """Gather all workers' step times, then measure the network and compression ``methods``. Collective.
 
@@ -138,7 +138,7 @@ def measure_cluster_after_trial(
     """
     gather = trial.handle.transport.gather
     params = [p for group in trial.optimizer.param_groups for p in group["params"]]
-    steps: list[StepSummary] = gather(trial.summarize_steps())
+    steps: list[StepTimeSummary] = gather(trial.summarize_steps())
     timed = [s for s in steps if s.compute_seconds]
     step = max((median(s.compute_seconds) + median(s.local_seconds) for s in timed), default=0.0)
     return measure_cluster(
@@ -156,7 +156,7 @@ def measure_cluster_after_trial(
     )
 
 
-def describe_measured_cluster(trial: TimingTrial, measurements: RawMeasurements) -> Measured:
+def describe_measured_cluster(trial: StepTimingTrial, measurements: RawMeasurements) -> ClusterProfile:
     """Convert raw step and network measurements to the cluster description that the planner reads.
 
     Raises:

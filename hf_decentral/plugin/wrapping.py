@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hf_decentral.checkpoint.snapshot import clone_state_dict, full_state_dict
+from hf_decentral.checkpoint.snapshot import clone_state_dict, get_full_state_dict
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import consensus
 from hf_decentral.engine.all_reduce import suggest_bucket_mb
@@ -185,7 +185,7 @@ class AcceleratorPatches:
         if self._auto is not None:
             others = (prepared.optimizer for prepared in self._accelerator._optimizers)
             largest = max(map(count_trained_bytes, (optimizer, *others)))
-            self._auto.watch(optimizer, find_trained_models(optimizer, models)[0], largest)
+            self._auto.start_timing(optimizer, find_trained_models(optimizer, models)[0], largest)
         return True
 
     def _add_gradient_overflow_hook(self, prepared_optimizer: AcceleratedOptimizer) -> None:
@@ -235,9 +235,9 @@ class AcceleratorPatches:
         average = self._average if average is None else average
         plain = self._accelerator.unwrap_model(model, keep_torch_compile=False) if unwrap else model
         if not (average and self._handler.exchanges_parameters(model)):
-            return full_state_dict(plain, self._accelerator.is_local_main_process)
+            return get_full_state_dict(plain, self._accelerator.is_local_main_process)
         with self._handler.averaged(model):
-            return clone_state_dict(full_state_dict(plain, self._accelerator.is_local_main_process))
+            return clone_state_dict(get_full_state_dict(plain, self._accelerator.is_local_main_process))
 
     def _save_model(
         self, model: nn.Module, save_directory: Any, *args: Any, average: bool = True, **kwargs: Any

@@ -53,7 +53,7 @@ def log_to_stderr() -> None:
     ours.setLevel(logging.INFO)
 
 
-def exchange() -> None:
+def patch_trainer_classes() -> None:
     """Replace transformers' Trainer and TrainingArguments classes with the decentralized ones, in this
     process.
     """
@@ -104,7 +104,7 @@ def _apply_patches(
         from hf_decentral.run.flags import ScriptFlags
         from hf_decentral.run.patches import ScriptPatches
 
-        exchange()
+        patch_trainer_classes()
         with no_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
             return ScriptPatches(ScriptFlags(options, script_args, parsers))
 

@@ -75,7 +75,7 @@ class DDPPatches:
         register_optimizer_step_pre_hook(self._register_optimizer)
 
     @property
-    def used(self) -> bool:
+    def has_wrapped_model(self) -> bool:
         """Whether the script has wrapped a model in DDP, so that hf_decentral's settings took effect."""
         return self._run is not None
 
@@ -104,7 +104,7 @@ class DDPPatches:
         """Check the settings, and create the gradient handler and run report that all the script's models
         share. Collective.
         """
-        self._flags.apply()
+        self._flags.export_flags()
         run, workers = default_to_all_reduce(resolve_settings({})), dist.get_world_size()
         if run.lighthouse:
             raise make_step_loop_error()

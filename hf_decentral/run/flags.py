@@ -56,7 +56,7 @@ class ScriptFlags:
         for parser in self._parsers:
             self.release_flags_declared_by(parser)
 
-    def apply(self) -> dict[str, str]:
+    def export_flags(self) -> dict[str, str]:
         """Export hf_decentral's command-line flags as environment variables, and return those in effect.
 
         A flag that the script's own parser declares is left to the script.

@@ -25,7 +25,7 @@ from hf_decentral.log import warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.run.followers import WeightCopyTracker
 from hf_decentral.run.passes import LoaderIteration
-from hf_decentral.run.rendezvous import CallRendezvous, get_call_site_id
+from hf_decentral.run.rendezvous import CollectiveCallDetector, get_call_site_id
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
@@ -36,7 +36,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
     """Averages the replicas at the points where a script written for DDP expects them to be equal."""
 
     _attached = 0
-    _rendezvous: CallRendezvous | None = None
+    _rendezvous: CollectiveCallDetector | None = None
     _quiet_reads = False
     # Optimizer steps at which the replicas were last equal, last saved as their mean, and put in eval mode.
     _equal_at: int | None = 0
@@ -58,8 +58,8 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         if self.axis is None:  # with FSDP these calls are collective in stock Accelerate too
             UnmodifiedLoopPlugin._attached += 1
             grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
-            self._rendezvous = CallRendezvous(f"loop {self._attached}", grace)
-            self._rendezvous.watch(accelerator, self.handler)
+            self._rendezvous = CollectiveCallDetector(f"loop {self._attached}", grace)
+            self._rendezvous.track_collectives(accelerator, self.handler)
             accelerator.save_state = partial(self._save_state, accelerator.save_state)
             # save_model calls this one.
             accelerator.get_state_dict = partial(self._get_state_dict, accelerator.get_state_dict)
@@ -130,15 +130,17 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         """Record that the script has created another Accelerator; it may still train with this one."""
         self._superseded_at = self._step
 
-    def iterate_and_average(self, batches: Iterator[Any], others: Iterable[_Ref] = ()) -> Iterator[Any]:
+    def iterate_and_average(
+        self, batches: Iterator[Any], other_plugins: Iterable[_Ref] = ()
+    ) -> Iterator[Any]:
         """Yield a prepared loader's batches, and average the replicas before an evaluation loop and after a
         training epoch.
 
         Args:
-            others: the plugins of the script's other Accelerators, whose models may train on these batches.
+            other_plugins: the plugins of the script's other Accelerators, whose models may train on these batches.
         """
         own = LoaderIteration.from_reader_frame(sys._getframe(1))
-        refs = weakref.ref(self), *others  # an epoch must not keep the earlier models of a sweep alive
+        refs = weakref.ref(self), *other_plugins  # an epoch must not keep the earlier models of a sweep alive
         begun = list(self._begin_loader_iteration(own, refs))
         try:
             yield from batches

@@ -37,7 +37,7 @@ from hf_decentral.run.flags import ScriptFlags
 from hf_decentral.run.loop import UnmodifiedLoopPlugin
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
-from hf_decentral.run.plain_loop import PlainLoop
+from hf_decentral.run.plain_loop import PlainDDPLoopPatches
 from hf_decentral.trainer.arguments import DecentralizedArguments
 
 
@@ -96,7 +96,7 @@ class ScriptPatches:
 
     def _init_training_args(self, original: Method, args: DecentralizedArguments) -> None:
         self._has_training_args = True
-        flags = self._flags.apply()
+        flags = self._flags.export_flags()
         args.optim = flags.get("optim", args.optim)
         args.algorithm = args.algorithm or flags.get("algorithm")  # it selects the default optimizer
         original(args)
@@ -121,7 +121,7 @@ class ScriptPatches:
         return original(accelerator, *args, **kwargs)
 
     def _attach_plugin(self, accelerator: Accelerator) -> bool:
-        flags = self._flags.apply()
+        flags = self._flags.export_flags()
         if list_handles() and not self._plugins and not self._has_training_args:
             self._warn_if_optim_flag_unused(flags)
             self._checked = False  # the script has called decentralize() itself
@@ -139,7 +139,7 @@ class ScriptPatches:
             launch.check_world_size(accelerator)
             plugin.check_agreement()
             accelerator.register_load_state_pre_hook(_refuse_plugin_checkpoint)
-            PlainLoop(accelerator, run)
+            PlainDDPLoopPatches(accelerator, run)
             return True
         if run.algorithm:
             warn_once(
@@ -222,7 +222,7 @@ class ScriptPatches:
         self._checked = True
         self._warn_if_optim_flag_unused(self._flags.applied)
         self._flags.warn_of_unused_flags()
-        named = {} if self._ddp.used else read_launch_settings()
+        named = {} if self._ddp.has_wrapped_model else read_launch_settings()
         shown = [
             f"{name}={value} ({source})"
             for name, (value, source) in named.items()

@@ -30,13 +30,13 @@ from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.run.loop import GRACE_SECONDS
-from hf_decentral.run.rendezvous import CallRendezvous, get_call_site_id
+from hf_decentral.run.rendezvous import CollectiveCallDetector, get_call_site_id
 
 Method = Callable[..., Any]
 _serial = count()
 
 
-class PlainLoop:
+class PlainDDPLoopPatches:
     """Wraps an Accelerator's methods to add a run report and checkpoints on every disk to plain DDP training.
 
     The Accelerator keeps this object alive.
@@ -54,8 +54,8 @@ class PlainLoop:
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
         if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
-            self._rendezvous = CallRendezvous(f"plain loop {next(_serial)}", grace)
-            self._rendezvous.watch(accelerator, self._handler)
+            self._rendezvous = CollectiveCallDetector(f"plain loop {next(_serial)}", grace)
+            self._rendezvous.track_collectives(accelerator, self._handler)
             accelerator.register_load_state_pre_hook(self._check_same_checkpoint)
             names.append("save_state")
         for name in names:

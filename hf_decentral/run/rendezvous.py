@@ -24,7 +24,7 @@ from hf_decentral.engine.handler import SyncHandler
 _COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")
 
 
-class CallRendezvous:
+class CollectiveCallDetector:
     """Detects whether all processes make a call, such as ``save_state()``, or only some, without a deadlock.
 
     A caller waits until all processes have arrived, the last rank has skipped the call, or a timeout passes.
@@ -43,7 +43,7 @@ class CallRendezvous:
         self._position = [0, 0]
         self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
-    def watch(self, accelerator: Accelerator, handler: SyncHandler) -> None:
+    def track_collectives(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         """Wrap the Accelerator's collectives and backward to track how far this process has got in the
         script.
 

@@ -20,8 +20,8 @@ from hf_decentral.simulator.lockstep import (
     make_decentralize_arguments,
     make_non_finite_error,
 )
-from hf_decentral.simulator.members import Members, find_neighbours
-from hf_decentral.simulator.pairs import Pairs, Replicas
+from hf_decentral.simulator.members import MembershipSchedule, find_neighbours
+from hf_decentral.simulator.pairs import PairwiseGossipSimulator, Replicas
 from hf_decentral.simulator.results import (
     SimulationSettings,
     compute_consensus_distance,
@@ -51,9 +51,9 @@ def _build_neighbour_topology(setup: SimulationSettings) -> Topology:
     return graph
 
 
-class Asynchronous:
+class AsyncSimulation:
     """A simulated run in which each worker trains at its own pace. It has the same interface as the
-    synchronous :class:`~hf_decentral.simulator.lockstep.Simulation`.
+    synchronous :class:`~hf_decentral.simulator.lockstep.LockstepSimulation`.
 
     With ``W`` workers, one :meth:`step` is ``W`` optimizer steps in total, as in a synchronous run. Fast
     workers take more of them than slow ones.
@@ -83,8 +83,8 @@ class Asynchronous:
         self.gradients = WorkerGradientComputer(problem, self.params, self._shards, setup.batch, chunk)
         self._optimizer = per_worker.PerWorkerOptimizer(self.params, problem.model, optimizer)
         message = self._x[0].numel() * self._x.element_size()
-        members = setup.members or Members(workers)
-        self._pairs: Pairs = (rule.make if rule else Pairs)(
+        members = setup.members or MembershipSchedule(workers)
+        self._pairs: PairwiseGossipSimulator = (rule.make if rule else PairwiseGossipSimulator)(
             cluster or DEFAULT_CLUSTER,
             find_neighbours(graph),
             setup.seed,
@@ -121,7 +121,7 @@ class Asynchronous:
         """
         self.between_steps = False
         self._losses.clear()
-        self._pairs.drive(self._replicas, updates=self._pairs.updates + self.setup.workers)
+        self._pairs.run_events(self._replicas, updates=self._pairs.updates + self.setup.workers)
         if self._losses:
             self._loss = sum(self._losses) / len(self._losses)
         self.done += 1

@@ -16,12 +16,12 @@ from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import problems
-from hf_decentral.simulator.asynchronous import Asynchronous
+from hf_decentral.simulator.asynchronous import AsyncSimulation
 from hf_decentral.simulator.base import Problem, describe_object_stably, hash_tensors
 from hf_decentral.simulator.deadline import apply_compute_deadline
 from hf_decentral.simulator.diagnostics import measure_diagnostics
-from hf_decentral.simulator.lockstep import Simulation
-from hf_decentral.simulator.members import Members
+from hf_decentral.simulator.lockstep import LockstepSimulation
+from hf_decentral.simulator.members import MembershipSchedule
 from hf_decentral.simulator.results import Point, Run, SimulationSettings
 from hf_decentral.simulator.save import SimulationCheckpoint, defer_interrupt
 from hf_decentral.timing import Cluster
@@ -115,7 +115,9 @@ def _run_simulation(
     state = None if checkpoint is None else checkpoint.load()
     if state is not None and "run" in state:
         return Run(**{**state["run"], "points": tuple(Point(**point) for point in state["run"]["points"])})
-    kind: type[Simulation] | type[Asynchronous] = Asynchronous if setup.algorithm.alone else Simulation
+    kind: type[LockstepSimulation] | type[AsyncSimulation] = (
+        AsyncSimulation if setup.algorithm.alone else LockstepSimulation
+    )
     simulation = kind(setup, None if state is None else state["simulation"]["chunk"], cluster)
     points: list[Point] = []
     if state is not None:
@@ -145,7 +147,7 @@ def _run_simulation(
 
 
 def _run_steps(
-    simulation: Simulation | Asynchronous,
+    simulation: LockstepSimulation | AsyncSimulation,
     step_iterator: Iterator[float],
     points: list[Point],
     progress: Callable[[int], None] | None,
@@ -175,7 +177,7 @@ def _run_steps(
 
 
 def _iterate_timed_steps(
-    simulation: Simulation | Asynchronous, steps: int, record_every: int, points: list[Point]
+    simulation: LockstepSimulation | AsyncSimulation, steps: int, record_every: int, points: list[Point]
 ) -> Iterator[float]:
     """Advance the simulation one step at a time, and yield the real seconds that each step took.
 
@@ -201,7 +203,9 @@ def _iterate_timed_steps(
         yield computed + perf_counter() - begun
 
 
-def _measure_live_worker_diagnostics(simulation: Simulation | Asynchronous) -> dict[str, float | None]:
+def _measure_live_worker_diagnostics(
+    simulation: LockstepSimulation | AsyncSimulation,
+) -> dict[str, float | None]:
     setup, gradients = simulation.setup, simulation.gradients
     present = sorted(set(range(setup.workers)) - simulation.absent)
     x = {name: p.detach()[present] for name, p in simulation.params.items()}
@@ -229,8 +233,8 @@ def _build_algorithm_with_overrides(
     return algorithm if lr is None else replace(algorithm, lr=lr)
 
 
-def _check_arguments(counts: dict[str, int], seed: int, nan: str) -> None:
-    for name, value in {**counts, "seed": seed}.items():
+def _check_arguments(counts_by_name: dict[str, int], seed: int, nan: str) -> None:
+    for name, value in {**counts_by_name, "seed": seed}.items():
         least = 0 if name == "seed" else 1
         if not isinstance(value, int) or value < least:
             raise out_of_range(name, value, f"a whole number, {least} or more", "correct it")
@@ -240,14 +244,14 @@ def _check_arguments(counts: dict[str, int], seed: int, nan: str) -> None:
 
 def _build_membership_schedule(
     deaths: Times, joins: Times, workers: int, steps: int, algorithm: Algorithm
-) -> Members | None:
+) -> MembershipSchedule | None:
     """Return the schedule by which workers leave (``deaths``) and join the run, or None if none do."""
     if not deaths and not joins:
         return None
-    members = Members(workers, deaths or {}, joins or {})
-    if not algorithm.alone and members.times[-1] > steps:
+    members = MembershipSchedule(workers, deaths or {}, joins or {})
+    if not algorithm.alone and members.change_times[-1] > steps:
         raise SettingsError(
-            f"deaths or joins name step {members.times[-1]:g} of a run of {steps} steps",
+            f"deaths or joins name step {members.change_times[-1]:g} of a run of {steps} steps",
             f"expected steps up to {steps}: a later one has no effect",
             "name an earlier step, or raise steps",
         )

@@ -11,16 +11,16 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import out_of_range
-from hf_decentral.names import NameTable, ParsedCall, Row, parse_call
-from hf_decentral.simulator.pairs import NO_PARTNER, Pairs, Replicas
-from hf_decentral.timing.links import Links
+from hf_decentral.names import NameRegistry, ParsedCall, RegistryEntry, parse_call
+from hf_decentral.simulator.pairs import NO_PARTNER, PairwiseGossipSimulator, Replicas
+from hf_decentral.timing.links import NetworkCostModel
 from hf_decentral.topology.base import Topology
 
 BACKWARD_SHARE = 2 / 3  # of a step's compute time
 DELAYS = ("sublinear", "linear", "polynomial")  # how fast the delays of DecayingLRParameterServer may grow
 
 
-class AsyncMessagingAlgorithm(Pairs):
+class AsyncMessagingAlgorithm(PairwiseGossipSimulator):
     """Base class of simulated asynchronous algorithms whose workers send one-way messages.
 
     A message holds its tensors by reference, so neither sender nor receiver may modify them.
@@ -40,7 +40,7 @@ class AsyncMessagingAlgorithm(Pairs):
         self._topology, self._period, self._layers = topology, period, layers
         hosts = list(self._cluster.hosts or range(len(self._x)))
         self._hosts = (*hosts, max(hosts) + 1)  # node W is a server on its own host
-        self._links = Links(replace(self._cluster, hosts=self._hosts), len(self._hosts))
+        self._links = NetworkCostModel(replace(self._cluster, hosts=self._hosts), len(self._hosts))
         self._lives.append(0)
         self._free_at.append(0.0)
         self._busy: dict[tuple[str, bool, int], float] = {}
@@ -78,8 +78,8 @@ class AsyncMessagingAlgorithm(Pairs):
         """Simulate sending ``values``: occupy the sender's uplink and the receiver's downlink, and schedule
         the arrival.
         """
-        latency = self._links.pair_seconds(sender, receiver, 0)
-        seconds = self._links.pair_seconds(sender, receiver, values.nbytes) - latency
+        latency = self._links.estimate_pair_exchange_seconds(sender, receiver, 0)
+        seconds = self._links.estimate_pair_exchange_seconds(sender, receiver, values.nbytes) - latency
         remote = self._hosts[sender] != self._hosts[receiver]
         occupied, done = seconds * (self._cluster.alone if remote else 1), self.seconds + seconds
         for direction, node in (("up", sender), ("down", receiver)):
@@ -137,7 +137,7 @@ class SwarmSGD(AsyncMessagingAlgorithm):
     def _schedule_step(self, worker: int, gradient_ready_at: float) -> float:
         self._replicas.copies[worker] = self._start[worker] + self._delta[worker]
         return (
-            Pairs._schedule_step(self, worker, gradient_ready_at)
+            PairwiseGossipSimulator._schedule_step(self, worker, gradient_ready_at)
             if self._is_communication_step(worker)
             else gradient_ready_at
         )
@@ -327,18 +327,18 @@ class DecayingLRParameterServer(ParameterServer):
         return float(1 / math.prod(factors))
 
 
-TABLE = NameTable(
+TABLE = NameRegistry(
     "event rule",
     {
-        "swarm": Row(SwarmSGD, "swarm, without arguments"),
-        "mailbox": Row(MailboxGossip, "mailbox, without arguments"),
-        "layer_push": Row(LayerwisePushGossip, "layer_push, without arguments"),
-        "server": Row(
+        "swarm": RegistryEntry(SwarmSGD, "swarm, without arguments"),
+        "mailbox": RegistryEntry(MailboxGossip, "mailbox, without arguments"),
+        "layer_push": RegistryEntry(LayerwisePushGossip, "layer_push, without arguments"),
+        "server": RegistryEntry(
             ParameterServer,
             "server(QUORUM, RATE, THREADS), all above 0, QUORUM and THREADS whole numbers",
             (2, 1.0, 2),
         ),
-        "decaying_server": Row(
+        "decaying_server": RegistryEntry(
             DecayingLRParameterServer,
             f"decaying_server({'|'.join(DELAYS)}, UPDATES), with UPDATES above 0",
             ("sublinear", 1000.0),
@@ -347,7 +347,7 @@ TABLE = NameTable(
 )
 
 
-def parse_async_rule(text: str) -> tuple[Row, tuple[Any, ...]]:
+def parse_async_rule(text: str) -> tuple[RegistryEntry, tuple[Any, ...]]:
     """Parse the name of an asynchronous algorithm, such as ``"server(4)"``; return its registry entry and its
     arguments, with defaults filled in.
     """

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from hf_decentral.averaging import State
-from hf_decentral.engine.plan import Plan
+from hf_decentral.engine.plan import GossipPlan
 from hf_decentral.errors import SettingsError
 from hf_decentral.simulator.gradients import CHUNK_BYTES
 from hf_decentral.simulator.per_worker import OptimizerFactory
@@ -24,7 +24,7 @@ _MODEL_COPIES = 4  # of one model: for training, for evaluation, and two for tri
 _PROBE_ELEMENTS = 4096  # size of the tensor on which a method's state is measured
 
 
-def check_memory(model: nn.Module, make_optimizer: OptimizerFactory, plan: Plan) -> int:
+def check_memory(model: nn.Module, make_optimizer: OptimizerFactory, plan: GossipPlan) -> int:
     """Estimate the bytes of memory that a simulation needs and return them; raise SettingsError if that much
     is not free.
     """
@@ -75,7 +75,7 @@ def _measure_optimizer_state_bytes(model: nn.Module, make_optimizer: OptimizerFa
     return _count_tensor_bytes(list(optimizer.state.values()))
 
 
-def _estimate_averaging_memory_factor(plan: Plan) -> float:
+def _estimate_averaging_memory_factor(plan: GossipPlan) -> float:
     """Return the extra memory that the averaging method needs, as a multiple of the parameters' size."""
     multiple = float(_BACKGROUND_MULTIPLE * plan.method.background)
     if plan.method.prepare is not None:

@@ -80,15 +80,21 @@ class WorkerGradientComputer:
         """Return the indices of each worker's training samples in a step, ``[workers, batch]``."""
         return self._shards.draw_batch(step, self._batch)
 
-    def recompute_on_partial_batches(self, step: int, counts: Sequence[int], absent: Collection[int]) -> None:
+    def recompute_on_partial_batches(
+        self, step: int, sample_counts: Sequence[int], absent: Collection[int]
+    ) -> None:
         """Recompute the gradients of workers that were too slow to finish their batch within the step's time
-        limit, using only their first ``counts[worker]`` samples.
+        limit, using only their first ``sample_counts[worker]`` samples.
 
         A worker that finished no sample gets a zero gradient.
         """
-        late = [w for w, count in enumerate(counts) if count < self._batch and w not in (*absent, *self.bad)]
-        for count in {counts[w] for w in late}:
-            rows = [w for w in late if counts[w] == count]
+        late = [
+            w
+            for w, count in enumerate(sample_counts)
+            if count < self._batch and w not in (*absent, *self.bad)
+        ]
+        for count in {sample_counts[w] for w in late}:
+            rows = [w for w in late if sample_counts[w] == count]
             params = {name: p.detach()[rows] for name, p in self._params.items()}
             grads = (
                 self.compute_gradients_at(

@@ -10,12 +10,12 @@ from torch import Tensor, nn
 
 from hf_decentral import topology as topologies
 from hf_decentral.engine import decentralize, gossip
-from hf_decentral.engine.plan import Order, Plan, make_plan
+from hf_decentral.engine.plan import GossipPlan, Order, make_plan
 from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range
 from hf_decentral.simulator import footprint, per_worker, shards
 from hf_decentral.simulator.deadline import DeadlineCluster
 from hf_decentral.simulator.gradients import WorkerGradientComputer, stack_parameters
-from hf_decentral.simulator.members import Members, find_donors, find_neighbours
+from hf_decentral.simulator.members import MembershipSchedule, find_donors, find_neighbours
 from hf_decentral.simulator.results import (
     SimulationSettings,
     compute_consensus_distance,
@@ -89,7 +89,7 @@ class ByteCountingTransport(Memory):
         self._turns.clear()
 
 
-class Simulation:
+class LockstepSimulation:
     """A simulated synchronous run of all workers, advanced one step at a time."""
 
     def __init__(
@@ -99,10 +99,10 @@ class Simulation:
         problem, optimizer = setup.problem, make_optimizer_factory(setup.algorithm)
         arguments = make_decentralize_arguments(setup)
         plan = build_gossip_plan(arguments)
-        self._members = setup.members or Members(setup.workers)
+        self._members = setup.members or MembershipSchedule(setup.workers)
         if setup.members is not None:
             self._neighbours = find_neighbours(arguments["topology"])
-            arguments["topology"] = setup.members.present(arguments["topology"])
+            arguments["topology"] = setup.members.restrict_to_live_workers(arguments["topology"])
             plan = _build_plan_for_changing_workers(arguments, setup.members)
         footprint.check_memory(problem.model, optimizer, plan)
         self.done = self.skipped = 0
@@ -168,7 +168,7 @@ class Simulation:
     @property
     def absent(self) -> frozenset[int]:
         """The workers that sit out the next step, because they are dead or have not joined yet."""
-        return self._members.absent(self.done)
+        return self._members.get_absent_workers(self.done)
 
     def _get_live_worker_indices(self) -> list[int] | slice:
         absent = self.absent
@@ -186,7 +186,7 @@ class Simulation:
         if not self.absent:
             return self.handle.distance()
         return compute_consensus_distance(
-            bucket.values()[self._get_live_worker_indices()] for bucket in self.handle.buckets()
+            bucket.flatten_params()[self._get_live_worker_indices()] for bucket in self.handle.buckets()
         )
 
     @property
@@ -198,7 +198,7 @@ class Simulation:
         """Initialize each worker that joins at this step with its neighbours' mean parameters and a fresh
         optimizer state.
         """
-        for worker in self._members.joining(self.done):
+        for worker in self._members.get_joining_workers(self.done):
             self.handle.combine()  # finish the exchange in flight, which carries older parameters
             near = list(find_donors(worker, self._neighbours, self.absent))
             for p in self.params.values():
@@ -262,7 +262,7 @@ def make_decentralize_arguments(setup: SimulationSettings) -> dict[str, Any]:
     return {**algorithm.to_arguments(topology.name), "topology": topology}
 
 
-def _build_plan_for_changing_workers(arguments: dict[str, Any], members: Members) -> Plan:
+def _build_plan_for_changing_workers(arguments: dict[str, Any], members: MembershipSchedule) -> GossipPlan:
     """Build the gossip plan for a run in which workers leave or join; raise if the averaging method does not
     support that.
     """
@@ -286,7 +286,7 @@ def _build_plan_for_changing_workers(arguments: dict[str, Any], members: Members
     return plan
 
 
-def build_gossip_plan(arguments: dict[str, Any]) -> Plan:
+def build_gossip_plan(arguments: dict[str, Any]) -> GossipPlan:
     """Build the gossip plan that ``decentralize(**arguments)`` would use: the topology, the averaging method,
     and how averaging is ordered relative to the optimizer step.
     """

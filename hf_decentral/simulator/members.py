@@ -52,7 +52,7 @@ def find_partners(neighbours: Neighbours, split: bool = False) -> list[list[int]
 
 
 @dataclass(frozen=True)
-class Members:
+class MembershipSchedule:
     """A schedule of when workers leave (``deaths``) and join (``joins``) a simulated run.
 
     Times are step numbers in a synchronous run, and simulated seconds in an asynchronous one.
@@ -76,29 +76,29 @@ class Members:
             if self.joins.get(worker) == time:
                 advice = "let it join later than it dies, or die later than it joins"
                 raise out_of_range("joins", dict(self.joins), f"not time {time} for worker {worker}", advice)
-        for time in (0, *self.times):
-            if len(self.absent(time)) == self.workers:
+        for time in (0, *self.change_times):
+            if len(self.get_absent_workers(time)) == self.workers:
                 raise no_workers_left_error(self.workers)
 
     @property
-    def times(self) -> tuple[float, ...]:
+    def change_times(self) -> tuple[float, ...]:
         """The sorted times at which any worker leaves or joins."""
         return tuple(sorted({*self.deaths.values(), *self.joins.values()}))
 
-    def absent(self, time: float) -> frozenset[int]:
+    def get_absent_workers(self, time: float) -> frozenset[int]:
         """Return the workers that are dead or have not joined yet at ``time``."""
         changing = {*self.deaths, *self.joins}
         return frozenset(worker for worker in changing if not self._is_alive(worker, time))
 
-    def joining(self, time: float) -> tuple[int, ...]:
+    def get_joining_workers(self, time: float) -> tuple[int, ...]:
         """Return the workers that join at exactly ``time``, ascending."""
         return tuple(sorted(worker for worker, at in self.joins.items() if at == time))
 
-    def present(self, topology: Topology) -> Topology:
+    def restrict_to_live_workers(self, topology: Topology) -> Topology:
         """Return ``topology`` restricted to the workers that are alive in each step; averaging still
         preserves their mean.
         """
-        if not self.times:
+        if not self.change_times:
             return topology
         for name, times in (("deaths", self.deaths), ("joins", self.joins)):
             if any(time != int(time) for time in times.values()):
@@ -118,9 +118,9 @@ class Members:
             return without(absent, topology)(step) if absent else topology(step)
 
         def get_round(step: int) -> Round:
-            return restrict_round(step if period is None else step % period, self.absent(step))
+            return restrict_round(step if period is None else step % period, self.get_absent_workers(step))
 
-        gone = dict.fromkeys(self.absent(time) for time in (0, *self.times))
+        gone = dict.fromkeys(self.get_absent_workers(time) for time in (0, *self.change_times))
         return replace(
             topology,
             name=f"present(deaths={dict(self.deaths)}, joins={dict(self.joins)}, {topology.name})",

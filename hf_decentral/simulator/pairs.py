@@ -20,9 +20,9 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import out_of_range
-from hf_decentral.simulator.members import Members, Neighbours, find_donors, find_partners
-from hf_decentral.timing.cluster import Cluster, RandomStream, draw_uniform
-from hf_decentral.timing.links import Links
+from hf_decentral.simulator.members import MembershipSchedule, Neighbours, find_donors, find_partners
+from hf_decentral.timing.cluster import Cluster, RandomStreamId, draw_uniform
+from hf_decentral.timing.links import NetworkCostModel
 
 NO_PARTNER = -1
 
@@ -41,7 +41,7 @@ class Replicas:
 
     Attributes:
         copies: a buffer ``[W, P]`` with each worker's parameter snapshot, which is overwritten by the
-            gradient computed at it. A checkpoint needs ``x``, ``copies`` and the state of :class:`Pairs`.
+            gradient computed at it. A checkpoint needs ``x``, ``copies`` and the state of :class:`PairwiseGossipSimulator`.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class Replicas:
         self._renew(worker)
 
 
-class Staleness(NamedTuple):
+class GradientStaleness(NamedTuple):
     """The mean and maximum gradient staleness: the steps that all workers took between a gradient's
     parameters being read and the gradient being applied.
     """
@@ -119,7 +119,7 @@ class _Event(NamedTuple):
     life: int
 
 
-class Pairs:
+class PairwiseGossipSimulator:
     """A discrete-event simulation of asynchronous pairwise gossip (AD-PSGD). Subclasses implement other
     algorithms by overriding ``_schedule_step`` and ``_apply_gradient``.
 
@@ -147,14 +147,14 @@ class Pairs:
     ) -> None:
         workers = len(neighbours)
         cluster.check(workers)
-        members = Members(workers, deaths or {}, joins or {})
+        members = MembershipSchedule(workers, deaths or {}, joins or {})
         self._partners = find_partners(neighbours)
         self._cluster, self._neighbours, self._seed, self._bytes = cluster, neighbours, seed, message_bytes
-        self._links = Links(cluster, workers)
+        self._links = NetworkCostModel(cluster, workers)
         self.seconds, self.updates, self.averages = 0.0, 0, 0
         self.steps = [0] * workers
         self._stale_sum = self._stale_max = 0
-        self._absent = set(members.absent(-1))
+        self._absent = set(members.get_absent_workers(-1))
         self._lives = [0] * workers
         self._read_at = [0] * workers  # `updates` when a worker read its parameters
         self._partner = [NO_PARTNER] * workers
@@ -176,11 +176,11 @@ class Pairs:
         return 2 * self.averages * self._bytes / len(self.steps)
 
     @property
-    def staleness(self) -> Staleness:
+    def staleness(self) -> GradientStaleness:
         """The mean and maximum staleness of the gradients used so far."""
-        return Staleness(self._stale_sum / max(1, self.updates), self._stale_max)
+        return GradientStaleness(self._stale_sum / max(1, self.updates), self._stale_max)
 
-    def drive(self, replicas: Replicas, *, seconds: float = math.inf, updates: float = math.inf) -> None:
+    def run_events(self, replicas: Replicas, *, seconds: float = math.inf, updates: float = math.inf) -> None:
         """Run the event loop until the simulated time reaches ``seconds``, or the workers have taken
         ``updates`` local steps in total.
 
@@ -236,7 +236,7 @@ class Pairs:
         replicas.read(worker)
         self._unknown.add(worker)
         self._read_at[worker] = self.updates
-        ends = self._schedule_step(worker, now + self._cluster.seconds_of(worker, step, self._seed))
+        ends = self._schedule_step(worker, now + self._cluster.draw_worker_seconds(worker, step, self._seed))
         heapq.heappush(self._queue, _Event(ends, _EventKind.FINISH, worker, self._lives[worker]))
 
     def _schedule_step(self, worker: int, gradient_ready_at: float) -> float:
@@ -248,7 +248,7 @@ class Pairs:
         if partner == NO_PARTNER:
             return gradient_ready_at
         free = max(self.seconds, self._free_at[worker], self._free_at[partner])
-        free += self._links.pair_seconds(worker, partner, self._bytes)
+        free += self._links.estimate_pair_exchange_seconds(worker, partner, self._bytes)
         self._free_at[worker] = self._free_at[partner] = free
         return max(gradient_ready_at, free)
 
@@ -307,13 +307,13 @@ class Pairs:
         if not present:
             return NO_PARTNER
         return present[
-            int(draw_uniform(self._seed, self.steps[worker], worker, RandomStream.PARTNER) * len(present))
+            int(draw_uniform(self._seed, self.steps[worker], worker, RandomStreamId.PARTNER) * len(present))
         ]
 
     def _on_worker_join(self, worker: int, replicas: Replicas) -> None:
         near = find_donors(worker, self._neighbours, self._absent)
         if near:
-            u = draw_uniform(self._seed, self._lives[worker], worker, RandomStream.GIVER)
+            u = draw_uniform(self._seed, self._lives[worker], worker, RandomStreamId.GIVER)
             replicas.adopt(worker, near[int(u * len(near))])
         self._absent.discard(worker)
         self._reset_worker(worker)

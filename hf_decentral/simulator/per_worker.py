@@ -45,23 +45,25 @@ class StackedOptimizer(Optimizer):
 
 
 def build_stacked_optimizer(
-    params: dict[str, nn.Parameter], model: nn.Module, make: OptimizerFactory
+    params: dict[str, nn.Parameter], model: nn.Module, make_optimizer: OptimizerFactory
 ) -> StackedOptimizer:
     """Return one optimizer over the stacked parameters of all workers, which acts as if each worker had its
-    own ``make(model)``.
+    own ``make_optimizer(model)``.
 
     Args:
         params: all workers' parameters by name, each ``[workers, *shape]``.
         model: one worker's model, with the same parameter names; some optimizers inspect its layers.
     """
-    single = make(model)
+    single = make_optimizer(model)
     if type(single) not in ELEMENTWISE:
-        return PerWorkerOptimizer(params, model, make)
+        return PerWorkerOptimizer(params, model, make_optimizer)
     # Elementwise, and it has no state yet, so the stacked parameters can replace the model's.
     stacked = {id(p): params[name] for name, p in model.named_parameters() if name in params}
     for group in single.param_groups:
         group["params"] = [stacked[id(p)] for p in group["params"]]
-    return BatchedOptimizer.convert(single, lambda worker: SingleWorkerOptimizer(worker, params, model, make))
+    return BatchedOptimizer.from_optimizer(
+        single, lambda worker: SingleWorkerOptimizer(worker, params, model, make_optimizer)
+    )
 
 
 class SingleWorkerOptimizer:
@@ -138,13 +140,15 @@ class BatchedOptimizer(StackedOptimizer):
     _own: dict[int, SingleWorkerOptimizer]
 
     @staticmethod
-    def convert(optimizer: Optimizer, make: Callable[[int], SingleWorkerOptimizer]) -> BatchedOptimizer:
+    def from_optimizer(
+        optimizer: Optimizer, make_worker_optimizer: Callable[[int], SingleWorkerOptimizer]
+    ) -> BatchedOptimizer:
         """Turn ``optimizer`` into a ``BatchedOptimizer`` in place; it remains an instance of its class."""
         kind = type(optimizer)
         optimizer.__class__ = type(kind.__name__, (BatchedOptimizer, kind), {})
         optimizer._patch_step_function()  # torch's hooks belong around the step of the new class
         together = cast(BatchedOptimizer, optimizer)
-        together._make, together._own = make, {}
+        together._make, together._own = make_worker_optimizer, {}
         return together
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from hf_decentral import pictures
 from hf_decentral.simulator.tables import (
-    RunGroup,
     Runs,
+    SeedRunGroup,
     group_runs,
     select_runs_with_finite_loss,
     subtract_optimum,
@@ -57,7 +57,7 @@ class PlotCurve(NamedTuple):
     ``seeds`` is the number of requested seeds.
     """
 
-    group: RunGroup
+    group: SeedRunGroup
     x: NDArray[np.float64]
     median: NDArray[np.float64]
     low: NDArray[np.float64]
@@ -102,7 +102,7 @@ def _subtract_optimum_from_losses(run: Mapping[str, Any]) -> Mapping[str, Any]:
     }
 
 
-def _compute_median_curve(group: RunGroup, x_key: str, y_key: str, seeds: int) -> PlotCurve | None:
+def _compute_median_curve(group: SeedRunGroup, x_key: str, y_key: str, seeds: int) -> PlotCurve | None:
     """Return the median curve of the metric ``y_key`` against ``x_key``, over runs that differ only in seed.
 
     Runs whose final loss is not finite are left out, provided that another run remains. Return None if there
@@ -119,7 +119,7 @@ def _compute_median_curve(group: RunGroup, x_key: str, y_key: str, seeds: int) -
     return PlotCurve(group, np.median(xs, 0), np.median(ys, 0), ys.min(0), ys.max(0), seeds)
 
 
-def find_common_topology(groups: Sequence[RunGroup]) -> str | None:
+def find_common_topology(groups: Sequence[SeedRunGroup]) -> str | None:
     """Return the topology that the plotted runs share, so that legend labels can omit it; None if there is no
     such topology.
 
@@ -131,12 +131,12 @@ def find_common_topology(groups: Sequence[RunGroup]) -> str | None:
     return times[0][0] if len(times) == 1 or (not several and times[0][1] > times[1][1]) else None
 
 
-def _make_curve_label(group: RunGroup, common_topology: str | None) -> str:
+def _make_curve_label(group: SeedRunGroup, common_topology: str | None) -> str:
     """Return a curve's label: its algorithm, and its topology unless that is ``common_topology``."""
     return group.algorithm if group.topology == common_topology else f"{group.algorithm}, {group.topology}"
 
 
-def _assign_line_styles(groups: Sequence[RunGroup]) -> dict[str, dict[str, Any]]:
+def _assign_line_styles(groups: Sequence[SeedRunGroup]) -> dict[str, dict[str, Any]]:
     """Return the matplotlib line style for each curve's legend label.
 
     Colour shows the algorithm and dashes show the topology; with a single algorithm, colour shows the

@@ -6,20 +6,30 @@ import inspect
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import NameTable, Row
+from hf_decentral.names import NameRegistry, RegistryEntry
 
 if TYPE_CHECKING:
     from hf_decentral.simulator.base import Problem
 
-TABLE = NameTable(
+TABLE = NameRegistry(
     "problem",
     {
-        "bilinear": Row(".simulator.games.build_bilinear_game", "a min-max game with a known equilibrium"),
-        "char-gpt": Row(".simulator.networks.build_char_gpt", "a causal transformer on characters of a text"),
-        "logistic": Row(".simulator.convex.build_logistic_problem", "logistic regression on synthetic data"),
-        "mnist-cnn": Row(".simulator.networks.build_mnist_cnn", "a small convolutional network on digits"),
-        "mnist-mlp": Row(".simulator.networks.build_mnist_mlp", "an MLP on digits"),
-        "quadratic": Row(".simulator.convex.build_quadratic_problem", "quadratics with a known optimum"),
+        "bilinear": RegistryEntry(
+            ".simulator.games.build_bilinear_game", "a min-max game with a known equilibrium"
+        ),
+        "char-gpt": RegistryEntry(
+            ".simulator.networks.build_char_gpt", "a causal transformer on characters of a text"
+        ),
+        "logistic": RegistryEntry(
+            ".simulator.convex.build_logistic_problem", "logistic regression on synthetic data"
+        ),
+        "mnist-cnn": RegistryEntry(
+            ".simulator.networks.build_mnist_cnn", "a small convolutional network on digits"
+        ),
+        "mnist-mlp": RegistryEntry(".simulator.networks.build_mnist_mlp", "an MLP on digits"),
+        "quadratic": RegistryEntry(
+            ".simulator.convex.build_quadratic_problem", "quadratics with a known optimum"
+        ),
     },
 )
 names = TABLE.names

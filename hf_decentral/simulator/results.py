@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator.base import Problem
-from hf_decentral.simulator.members import Members
+from hf_decentral.simulator.members import MembershipSchedule
 from hf_decentral.topology.base import Hosts, Topology
 
 _EVAL_BATCH_SIZE = 256
@@ -41,7 +41,7 @@ class SimulationSettings:
     skew: float | None = None
     skip: bool = False  # whether a non-finite gradient skips the worker's step instead of ending the run
     hosts: Hosts = None
-    members: Members | None = None  # deaths and joins; None: there are none
+    members: MembershipSchedule | None = None  # deaths and joins; None: there are none
     diagnostics: bool = False
 
 

@@ -61,7 +61,7 @@ def list_combinations(settings: SweepSettings) -> list[SweepCombination]:
     """
     planned: dict[SweepCombination, None] = {}
     for seed, skew, workers, topology, name in product(
-        settings.seed_numbers,
+        settings.seed_list,
         settings.skews,
         settings.worker_counts,
         settings.topology_names,
@@ -98,7 +98,7 @@ def make_file_name(description: dict[str, Any]) -> str:
     return f"{readable}-{hashlib.sha256(text.encode()).hexdigest()[:16]}"
 
 
-class RunStore:
+class SweepRunStore:
     """A folder with one JSON file per finished run, and the checkpoint of an unfinished one."""
 
     def __init__(self, folder: Path) -> None:
@@ -150,7 +150,7 @@ class SweepResult(NamedTuple):
 class SweepRunner:
     """Simulates each combination of a sweep's settings (algorithm, topology, seed and so on) in turn."""
 
-    def __init__(self, settings: SweepSettings, store: RunStore) -> None:
+    def __init__(self, settings: SweepSettings, store: SweepRunStore) -> None:
         self._settings = settings
         self._store = store
         self._problem: tuple[int, Problem] | None = None  # only the current seed's: data may be large

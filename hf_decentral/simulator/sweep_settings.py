@@ -14,7 +14,7 @@ from hf_decentral import topology
 from hf_decentral.config.flag_values import (
     check_averaging,
     check_flag_minimums,
-    check_name,
+    check_known_name,
     parse_list,
     parse_names,
     parse_positive,
@@ -124,9 +124,9 @@ class SweepSettings:
         Names are checked first, which needs no import of torch.
         """
         check_flag_minimums(self, steps=1, dim=1, batch_size=1, period=1, record=1, delay=0)
-        check_name("problem", self.problem, problems.names())
-        check_name("order", self.order, ORDERS)
-        check_name("NaN policy", self.nan, NAN)
+        check_known_name("problem", self.problem, problems.names())
+        check_known_name("order", self.order, ORDERS)
+        check_known_name("NaN policy", self.nan, NAN)
         rule = (self.averaging or "").partition("(")[0].strip() in list_async_rule_names()
         if rule:
             from hf_decentral.simulator.event_rules import parse_async_rule
@@ -139,7 +139,7 @@ class SweepSettings:
         _ = (
             self.parse_death_or_join_times("deaths"),
             self.parse_death_or_join_times("joins"),
-            self.seed_numbers,
+            self.seed_list,
             self.skews,
         )
         for name in self.topology_names:
@@ -211,7 +211,7 @@ class SweepSettings:
         """The algorithms to run, without duplicates."""
         given = parse_names("--algorithms", self.algorithms, algorithms.names())
         for name in given:
-            check_name("algorithm", name, algorithms.names())
+            check_known_name("algorithm", name, algorithms.names())
         return given
 
     @property
@@ -225,7 +225,7 @@ class SweepSettings:
         return parse_whole_numbers("--workers", self.workers, 1, "write for example 16 or 8,64,512")
 
     @property
-    def seed_numbers(self) -> list[int]:
+    def seed_list(self) -> list[int]:
         """The seeds to run, without duplicates."""
         advice = "3 means the seeds 0, 1 and 2; write '3,' for the seed 3"
         if "," in self.seeds:

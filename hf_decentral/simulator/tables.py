@@ -11,7 +11,7 @@ from rich.table import Table
 Runs = Sequence[Mapping[str, Any]]  # results of ``Run.as_dict()``
 
 
-class RunGroup(NamedTuple):
+class SeedRunGroup(NamedTuple):
     """Runs that differ only in their seed, with the settings that they share."""
 
     algorithm: str
@@ -22,12 +22,12 @@ class RunGroup(NamedTuple):
     runs: Runs
 
 
-def group_runs(runs: Runs) -> list[RunGroup]:
+def group_runs(runs: Runs) -> list[SeedRunGroup]:
     """Group runs that differ only in their seed, in order of first appearance."""
     groups: dict[tuple[Any, ...], list[Mapping[str, Any]]] = {}
     for run in runs:
-        groups.setdefault(tuple(run[name] for name in RunGroup._fields[:-1]), []).append(run)
-    return [RunGroup._make((*shared, own)) for shared, own in groups.items()]
+        groups.setdefault(tuple(run[name] for name in SeedRunGroup._fields[:-1]), []).append(run)
+    return [SeedRunGroup._make((*shared, own)) for shared, own in groups.items()]
 
 
 def select_runs_with_finite_loss(runs: Runs) -> Runs:
@@ -123,14 +123,14 @@ def build_results_table(runs: Runs, title: str, seeds: int) -> Table:
     return table
 
 
-def build_failures_table(refused: Runs) -> Table:
+def build_failures_table(failed_runs: Runs) -> Table:
     """Return a table of the runs that failed, with a row for each distinct error."""
     table = Table("algorithm", "topology", header_style="bold", title="could not run")
     for heading in ("workers", "skew", "seed"):
         table.add_column(heading, justify="right")
     table.add_column("why", overflow="fold", ratio=1)
     rows: dict[str, list[tuple[Any, ...]]] = {}
-    for run in refused:
+    for run in failed_runs:
         seed = "all" if run["seed"] is None else run["seed"]
         cells = (run["algorithm"], run["topology"], run["workers"], format_skew(run["skew"]), seed)
         rows.setdefault(" ".join(str(run["reason"]).split()), []).append(cells)

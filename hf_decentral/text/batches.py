@@ -134,7 +134,7 @@ class StreamBatches(Iterator[torch.Tensor]):
         """Yield the tokens of this worker's documents endlessly, starting at index ``self.documents``."""
         while True:
             empty = self.documents == 0
-            for number, text in self.corpus.train(self.fraction, self.documents):
+            for number, text in self.corpus.iter_train_documents(self.fraction, self.documents):
                 self.documents = number + 1
                 if number % self.workers == self.worker and text:
                     empty = False
@@ -198,7 +198,7 @@ def make_validation_batches(
 
 def read_validation_tokens(corpus: Corpus, tokenizer: Any, fraction: float, count: int) -> Tokens:
     """Return the first ``count`` validation tokens of a streamed corpus, or fewer if it ends before."""
-    tokens = itertools.chain.from_iterable(tokenize(corpus.valid(fraction), tokenizer))
+    tokens = itertools.chain.from_iterable(tokenize(corpus.iter_valid_documents(fraction), tokenizer))
     return np.fromiter(itertools.islice(tokens, count), dtype=np.uint32)
 
 
@@ -313,10 +313,10 @@ def _split_rows_into_global_batches(descending_lengths: IntArray, max_tokens: in
 
 
 def _make_too_little_text_error(
-    split: str, contexts: int, needed: int, block_size: int, workers: int
+    split: str, contexts: int, min_contexts: int, block_size: int, workers: int
 ) -> DataError:
     return DataError(
         f"the {split} text makes {contexts} contexts of {block_size} tokens",
-        f"one step of {workers} worker{'s' if workers > 1 else ''} takes {needed}",
+        f"one step of {workers} worker{'s' if workers > 1 else ''} takes {min_contexts}",
         "give more text, or lower --batch_size, --block_size or the number of workers",
     )

@@ -13,7 +13,7 @@ TEXT_ADVICE = "name the column that holds the text with --text_column"
 TRANSLATION = "translation"
 
 
-class NumericText(str):
+class JsonNumberText(str):
     """The text of a JSON number, as a ``str`` subclass so that readers can detect all-numeric columns."""
 
 
@@ -56,28 +56,28 @@ class ColumnSelection:
         names = (*self.names, TRANSLATION) if self.languages else self.names
         return sorted({self.find_matching_key(name, keys) for name in names}.intersection(keys))
 
-    def get_row_texts(self, row: Mapping[str, Any], place: str, *, numbers: bool = False) -> list[str]:
+    def get_row_texts(self, row: Mapping[str, Any], location: str, *, numbers: bool = False) -> list[str]:
         """Return the row's text in each of the columns.
 
         Args:
             row: the cells by column name.
-            place: the row's location, for error messages.
-            numbers: return JSON numbers as `NumericText` instead of refusing them.
+            location: the row's location, for error messages.
+            numbers: return JSON numbers as `JsonNumberText` instead of refusing them.
         """
         nested = row.get(self.find_matching_key(TRANSLATION, row)) if self.languages else None
         kind, cells = ("language", nested) if isinstance(nested, dict) else ("column", row)
         keys = [self.find_matching_key(name, cells) for name in self.names]
         return [
             (numbers and _number_to_text(cells.get(key)))
-            or get_cell_text(cells, key, place, kind, self.advice)
+            or get_cell_text(cells, key, location, kind, self.advice)
             for key in keys
         ]
 
 
-def _number_to_text(value: Any) -> NumericText | None:
+def _number_to_text(value: Any) -> JsonNumberText | None:
     if isinstance(value, JsonFloat):
-        return NumericText(value.text)
-    return NumericText(value) if type(value) is int else None  # a bool is an int too
+        return JsonNumberText(value.text)
+    return JsonNumberText(value) if type(value) is int else None  # a bool is an int too
 
 
 def _normalize_column_name(name: str) -> str:
@@ -85,14 +85,14 @@ def _normalize_column_name(name: str) -> str:
 
 
 def get_cell_text(
-    row: Mapping[str, Any], name: str, place: str, kind: str = "column", advice: str = TEXT_ADVICE
+    row: Mapping[str, Any], name: str, location: str, kind: str = "column", advice: str = TEXT_ADVICE
 ) -> str:
     """Return the text in ``row[name]``, or "" for null. Raise a DataError if it is missing or not text."""
     if name not in row:
         names = ", ".join(map(repr, sorted(row))) or "none"
-        raise DataError(f"{place} has no {kind} {name!r}", f"its {kind}s are {names}", advice)
+        raise DataError(f"{location} has no {kind} {name!r}", f"its {kind}s are {names}", advice)
     value = row[name]
     if value is not None and not isinstance(value, str):
-        cause = f"{kind} {name!r} of {place} holds {type(value).__name__} values"
+        cause = f"{kind} {name!r} of {location} holds {type(value).__name__} values"
         raise DataError(cause, "expected text, or null for a blank one", advice)
     return value or ""

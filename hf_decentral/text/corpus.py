@@ -53,14 +53,14 @@ class Corpus:
     held_out: Callable[[], Iterator[str]] | None = None  # yields the validation split, if there is one
     size: int | None = None  # number of `documents`, if known without reading them
 
-    def train(self, fraction: float, skip: int = 0) -> Iterator[tuple[int, str]]:
+    def iter_train_documents(self, fraction: float, skip: int = 0) -> Iterator[tuple[int, str]]:
         """Yield the index and text of each training document, starting at index ``skip``."""
         period = self._get_validation_stride(fraction)
         for number, text in enumerate(self.documents(skip), start=skip):
             if period == 0 or number % period != period // 2:
                 yield number, text
 
-    def valid(self, fraction: float) -> Iterator[str]:
+    def iter_valid_documents(self, fraction: float) -> Iterator[str]:
         """Return the validation documents: the dataset's validation split if it has one, else an evenly
         spaced ``fraction`` of its documents.
 

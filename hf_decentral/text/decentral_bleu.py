@@ -1,4 +1,4 @@
-"""BLEU as an `evaluate` metric: ``evaluate.load(hf_decentral.text.metrics.path("bleu"))``."""
+"""BLEU as an `evaluate` metric: ``evaluate.load(hf_decentral.text.metrics.get_metric_script_path("bleu"))``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import evaluate
 from hf_decentral.text.metrics import bleu, validate_inputs
 
 
-class TextPairs(evaluate.Metric, ABC):  # type: ignore[misc]  # abstract, so that `evaluate.load` skips it
+class TextPairMetric(evaluate.Metric, ABC):  # type: ignore[misc]  # abstract, so that `evaluate.load` skips it
     """Base class of `evaluate` metrics that compare predictions with one or more references each.
 
     With several processes, create the metric on each with ``num_process``, ``process_id``, the same
@@ -52,7 +52,7 @@ class TextPairs(evaluate.Metric, ABC):  # type: ignore[misc]  # abstract, so tha
         self.add_batch(predictions=[prediction], references=[reference], **kwargs)
 
 
-class DecentralBleu(TextPairs):
+class DecentralBleu(TextPairMetric):
     """Corpus BLEU; ``compute`` also takes ``target_lang``, ``tokenize`` and ``lowercase``."""
 
     description = "Corpus BLEU by sacrebleu, with the tokenizer of the target language."

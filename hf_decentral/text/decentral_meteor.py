@@ -1,14 +1,14 @@
-"""METEOR as an `evaluate` metric: ``evaluate.load(hf_decentral.text.metrics.path("meteor"))``."""
+"""METEOR as an `evaluate` metric: ``evaluate.load(hf_decentral.text.metrics.get_metric_script_path("meteor"))``."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from hf_decentral.text.decentral_bleu import TextPairs
+from hf_decentral.text.decentral_bleu import TextPairMetric
 from hf_decentral.text.metrics import meteor
 
 
-class DecentralMeteor(TextPairs):
+class DecentralMeteor(TextPairMetric):
     """Mean METEOR; ``compute`` also takes ``alpha``, ``beta``, ``gamma`` and ``wordnet``."""
 
     description = "METEOR by nltk, with a locally installed WordNet."

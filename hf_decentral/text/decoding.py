@@ -80,13 +80,13 @@ def read_lines(path: Path, limit: int, *, universal: bool = False) -> Iterator[t
         raise make_unreadable_file_error(path, error) from error
 
 
-def _open_text(path: Path, universal: bool) -> TextIO:
+def _open_text(path: Path, universal_newlines: bool) -> TextIO:
     module = importlib.import_module(COMPRESSIONS.get(path.suffix.lower(), "io"))
     with module.open(path, "rb") as binary:
         head = binary.read(_HEAD_BYTES)
     encoding = next((name for mark, name in _ENCODINGS.items() if head.startswith(mark)), "utf-8-sig")
     text = head.decode(encoding, "ignore")
-    newline = None if universal or _uses_cr_line_endings(text) else "\n"
+    newline = None if universal_newlines or _uses_cr_line_endings(text) else "\n"
     # Strict decoding fails on a whole buffer; escaped bytes let the caller name the line.
     file: TextIO = module.open(path, "rt", encoding=encoding, errors="surrogateescape", newline=newline)
     return file
@@ -118,10 +118,10 @@ def make_too_long_error(path: Path, part: str, max_characters: int) -> DataError
     )
 
 
-def make_out_of_memory_error(path: Path, number: int) -> DataError:
+def make_out_of_memory_error(path: Path, line_number: int) -> DataError:
     """Return the error for a line or JSON value that does not fit into memory."""
     return DataError(
-        f"the row at line {number} of {str(path)!r} does not fit into memory",
+        f"the row at line {line_number} of {str(path)!r} does not fit into memory",
         "expected rows that can be read one at a time",
         "save the data as JSON lines, with one row on each line",
     )

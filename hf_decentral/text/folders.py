@@ -84,9 +84,9 @@ def _infer_split(folder: Path, file: Path) -> tuple[str, str]:
 
 
 def assign_text_splits(
-    folder: Path, files: list[Path], blank: Collection[Path]
+    folder: Path, files: list[Path], blank_files: Collection[Path]
 ) -> tuple[list[Path], list[Path]]:
-    """Return the training and validation files of a folder of documents, without the ``blank`` ones.
+    """Return the training and validation files of a folder of documents, without the ``blank_files`` ones.
 
     File names decide the split, but "test" may just be a word in a title. So ``turing_test.txt`` counts as a
     test file only if the folder also has ``turing_train.txt``, ``train.txt`` or ``train/``.
@@ -100,7 +100,7 @@ def assign_text_splits(
     train, valid, test = splits.values()
     if not train:  # a lone valid.jsonl is a dataset like any other
         train, valid, test = files, [], []
-    train, valid, test = ([file for file in part if file not in blank] for part in (train, valid, test))
+    train, valid, test = ([file for file in part if file not in blank_files] for part in (train, valid, test))
     doubtful = [file for file in train if named[file][0] in ("validation", "test")]
     warn_about_files(
         folder, doubtful, "used for training; to hold a file out, name it valid.* beside a training file"

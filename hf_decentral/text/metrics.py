@@ -3,7 +3,7 @@
 scored = bleu(predictions, references, target_lang="de_DE")     # scored.score 0 … 100, scored.signature
 if find_wordnet():                                              # METEOR needs WordNet
     meteor(predictions, references)                             # 0 … 1
-evaluate.load(path("bleu"))                                     # BLEU as an `evaluate` metric
+evaluate.load(get_metric_script_path("bleu"))                   # BLEU as an `evaluate` metric
 
 Needs the extra ``hf-decentral[metrics]``; its libraries are imported when a score is computed.
 """
@@ -26,7 +26,7 @@ from typing import Any
 
 from hf_decentral.errors import DataError, SettingsError, out_of_range, unknown_name
 
-__all__ = ["Bleu", "bleu", "find_wordnet", "meteor", "path"]
+__all__ = ["BleuScore", "bleu", "find_wordnet", "get_metric_script_path", "meteor"]
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ _WORDNET_FILES = {
 }
 
 
-def path(metric: str) -> str:
+def get_metric_script_path(metric: str) -> str:
     """Return the path of a metric's script, so that ``evaluate.load`` needs no access to the Hub.
 
     Args:
@@ -65,7 +65,7 @@ def path(metric: str) -> str:
 
 
 @dataclass(frozen=True)
-class Bleu:
+class BleuScore:
     """A corpus BLEU score, with the statistics it was computed from.
 
     Attributes:
@@ -100,7 +100,7 @@ def bleu(
     target_lang: str | None = None,
     tokenize: str | None = None,
     lowercase: bool = False,
-) -> Bleu:
+) -> BleuScore:
     """Compute corpus BLEU: n-grams are counted over all sentences, and sentence scores are not averaged.
 
     Pass the detokenized text of the whole test set, gathered from all workers, in any order. Empty sentences
@@ -124,7 +124,7 @@ def bleu(
     metric = _build_bleu_metric(name, lowercase)
     # sacrebleu wants the n-th references of all sentences together, and None where a sentence has fewer.
     scored = metric.corpus_score(hypotheses, list(zip_longest(*lists)))
-    return Bleu(
+    return BleuScore(
         score=scored.score,
         signature=str(metric.get_signature()),
         tokenizer=name,

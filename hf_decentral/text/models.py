@@ -62,7 +62,7 @@ def load_model(name: str) -> tuple[Any, Any]:
         ) from error
 
 
-def task_prefix(config: Any, source_lang: str, target_lang: str, given: str | None = None) -> str:
+def get_task_prefix(config: Any, source_lang: str, target_lang: str, given: str | None = None) -> str:
     """Return the text that a model expects before each source, such as T5's "translate English to German: ".
 
     Args:

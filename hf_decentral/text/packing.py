@@ -197,7 +197,10 @@ def tokenize_and_cache_corpus(
 
 def _write_token_files(corpus: Corpus, tokenizer: Any, fraction: float, folder: Path) -> None:
     kind = np.dtype(np.uint16 if len(tokenizer) <= 1 << 16 else np.uint32)
-    texts = {"train": (text for _, text in corpus.train(fraction)), "valid": corpus.valid(fraction)}
+    texts = {
+        "train": (text for _, text in corpus.iter_train_documents(fraction)),
+        "valid": corpus.iter_valid_documents(fraction),
+    }
     counts = dict.fromkeys(texts, 0)
     with make_progress_bar(f"Tokenizing {corpus.name}", "documents", corpus.size) as bar:
         for part, documents in texts.items():

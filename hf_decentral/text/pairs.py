@@ -36,7 +36,7 @@ _CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f\ufeff]")
 _ADVICE = "name others with --source_lang and --target_lang, or --source_column and --target_column"
 
 
-def clean(text: str) -> str:
+def normalize_to_one_line(text: str) -> str:
     """Normalize a text to a single line, so that a file with one sentence per line can hold it.
 
     Tabs and all kinds of line ends become a space. Other control characters and byte order marks are removed,
@@ -65,7 +65,7 @@ def load_pairs(
 
     Training rows with a blank source or target are dropped and counted in the log. Other splits keep them,
     since an empty reference is scored too. Rows whose source equals the target are kept. Text is normalized
-    by `clean`, and a file with NUL bytes is rejected. The result is stored in the cache of `datasets`.
+    by `normalize_to_one_line`, and a file with NUL bytes is rejected. The result is stored in the cache of `datasets`.
 
     Args:
         source_lang, target_lang: languages to translate from and to, for example ``en`` and ``de``; the code
@@ -210,7 +210,10 @@ def _write_pairs_cache(
 
 
 def _normalize_pair_texts(pairs: list[list[str]]) -> dict[str, list[str]]:
-    return {"source": [clean(pair[0]) for pair in pairs], "target": [clean(pair[1]) for pair in pairs]}
+    return {
+        "source": [normalize_to_one_line(pair[0]) for pair in pairs],
+        "target": [normalize_to_one_line(pair[1]) for pair in pairs],
+    }
 
 
 def _load_pairs_from_dataset(
@@ -319,9 +322,11 @@ def _load_hub_pairs(
     return splits
 
 
-def _extract_pairs(batch: dict[str, list[Any]], place: str, columns: ColumnSelection) -> dict[str, list[str]]:
+def _extract_pairs(
+    batch: dict[str, list[Any]], location: str, columns: ColumnSelection
+) -> dict[str, list[str]]:
     rows = (dict(zip(batch, values, strict=True)) for values in zip(*batch.values(), strict=True))
-    return _normalize_pair_texts([columns.get_row_texts(row, place) for row in rows])
+    return _normalize_pair_texts([columns.get_row_texts(row, location) for row in rows])
 
 
 def _drop_blank_pairs(rows: Any, name: str) -> Any:

@@ -46,7 +46,7 @@ class TextData:
             self.corpus, self.tokenizer, self.fraction, (batch_size, block_size), worker, workers
         )
 
-    def validation(
+    def make_validation_batches(
         self, block_size: int, batch_size: int, *, worker: int = 0, workers: int = 1, limit: int = 0
     ) -> list[Any]:
         """Return this worker's share of the validation batches.

@@ -16,7 +16,7 @@ from typing import Any
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, delimited
-from hf_decentral.text.columns import ColumnSelection, JsonFloat, NumericText
+from hf_decentral.text.columns import ColumnSelection, JsonFloat, JsonNumberText
 
 logger = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ def _refuse_numeric_columns(
                 seen.add(type(cell))
         yield list(map(str, row))
     for name, seen in zip(columns.names, kinds, strict=True):
-        if seen == {NumericText}:
+        if seen == {JsonNumberText}:
             given = f"column {name!r} of {str(path)!r} holds only numbers"
             raise DataError(given, f"expected some text in the first {SAMPLE_ROWS:,} rows", columns.advice)
     yield from (list(map(str, row)) for row in rows)

@@ -86,9 +86,11 @@ def _warn_if_vocabulary_changed(
 
 
 def _get_bpe_cache_folder(
-    fingerprint: str, size: int, cache_dir: str | None, sentences: bool = False
+    fingerprint: str, size: int, cache_dir: str | None, for_translation: bool = False
 ) -> Path:
-    name = packing.make_cache_key(form=2, size=size, text=fingerprint, sentences=sentences and MIN_FREQUENCY)
+    name = packing.make_cache_key(
+        form=2, size=size, text=fingerprint, sentences=for_translation and MIN_FREQUENCY
+    )
     return packing.get_cache_root(cache_dir) / "tokenizers" / name
 
 
@@ -113,7 +115,7 @@ def _load_pretrained_tokenizer(name: str) -> Any:
 
 def _iter_training_texts(corpus: Corpus, fraction: float) -> Iterator[str]:
     read = 0
-    for _, text in corpus.train(fraction):
+    for _, text in corpus.iter_train_documents(fraction):
         read += len(text)
         yield text
         if read >= TRAINING_CHARACTERS:
@@ -180,25 +182,25 @@ def _load_or_train_bpe(
     return transformers.AutoTokenizer.from_pretrained(str(folder))
 
 
-def _train_bpe(texts: Any, size: int, sentences: bool) -> Any:
-    """Train a byte-level BPE tokenizer, for sentence pairs if ``sentences`` is set, else for documents."""
+def _train_bpe(texts: Any, size: int, for_translation: bool) -> Any:
+    """Train a byte-level BPE tokenizer, for sentence pairs if ``for_translation`` is set, else for documents."""
     import tokenizers
     import transformers
 
     bpe = tokenizers.Tokenizer(tokenizers.models.BPE())
     # With a prefix space, the first word of a sentence gets the same token as it would elsewhere.
-    bpe.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=sentences)
+    bpe.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=for_translation)
     bpe.decoder = tokenizers.decoders.ByteLevel()
     trainer = tokenizers.trainers.BpeTrainer(
         vocab_size=size,
-        min_frequency=MIN_FREQUENCY if sentences else 0,
-        special_tokens=list(SPECIAL) if sentences else [END_OF_TEXT],
+        min_frequency=MIN_FREQUENCY if for_translation else 0,
+        special_tokens=list(SPECIAL) if for_translation else [END_OF_TEXT],
         initial_alphabet=tokenizers.pre_tokenizers.ByteLevel.alphabet(),
         show_progress=False,
     )
     bpe.train_from_iterator(texts, trainer)
     new: Any = transformers.PreTrainedTokenizerFast
-    if not sentences:
+    if not for_translation:
         return new(tokenizer_object=bpe, eos_token=END_OF_TEXT, bos_token=END_OF_TEXT, unk_token=END_OF_TEXT)
     bpe.decoder = tokenizers.decoders.Sequence([bpe.decoder, tokenizers.decoders.Strip(" ", 1, 0)])
     bpe.post_processor = tokenizers.processors.TemplateProcessing(

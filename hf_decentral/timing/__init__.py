@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 _HOMES = {
     "clock": ("Clock",),
     "cluster": ("Cluster", "Law", "law"),
-    "planning": ("Plan", "Recommendation", "choose", "plan"),
+    "planning": ("Plan", "PlannerResult", "Recommendation", "choose", "plan"),
     "predict": ("Prediction",),
     "units": ("bits_per_second",),
 }

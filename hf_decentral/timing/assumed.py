@@ -9,7 +9,7 @@ from typing import Any
 
 from hf_decentral.errors import SettingsError, missing_flag_error, out_of_range
 from hf_decentral.timing.cluster import Cluster, Distribution
-from hf_decentral.timing.measured import Measured, Work
+from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
 from hf_decentral.timing.units import MODELS
 
 
@@ -34,7 +34,7 @@ _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
 
 @dataclass(frozen=True)
-class Figures:
+class NominalClusterSpec:
     """Values that the user supplies instead of measuring them, such as the link rate, step time and model
     size.
 
@@ -53,7 +53,7 @@ class Figures:
     dtype: str | None = None  # dtype of the parameters, a key of `DTYPES`
 
 
-def assume_cluster(figures: Figures, model: str = "") -> Measured:
+def assume_cluster(figures: NominalClusterSpec, model: str = "") -> ClusterProfile:
     """Build the planner's cluster description from user-supplied values, without measuring anything.
 
     The step time is split by assumption. The optimizer (Adam) makes seven passes over the parameters at 600
@@ -86,14 +86,14 @@ def assume_cluster(figures: Figures, model: str = "") -> Measured:
         inside_latency=_INSIDE_LATENCY,
     )
     combine = COMBINE_PASSES / STEP_PASSES * local
-    work = Work(figures.parameter_bytes, local_seconds=local, combine_seconds=combine)
+    work = ModelWorkload(figures.parameter_bytes, local_seconds=local, combine_seconds=combine)
     about = {"assumed": True, "dtype": figures.dtype or "float32"}
-    return Measured(hosts * size, cluster, work, model, dict(UNCERTAINTY), about)
+    return ClusterProfile(hosts * size, cluster, work, model, dict(UNCERTAINTY), about)
 
 
-def override_figures(
-    measured: Measured, figures: Figures, flag: str = "--params"
-) -> tuple[Measured, list[str]]:
+def override_measurements(
+    profile: ClusterProfile, overrides: NominalClusterSpec, flag: str = "--params"
+) -> tuple[ClusterProfile, list[str]]:
     """Replace measured values of a cluster, such as its link rate, with those that the user supplied.
 
     Return the new cluster description and notes on what was extrapolated. Replaced values get the wider
@@ -107,21 +107,21 @@ def override_figures(
             out of range.
     """
     notes: list[str] = []
-    other = _override_step_time(_override_model_size(measured, figures, flag), figures)
-    other = _override_host_layout(other, figures, notes)
+    other = _override_step_time(_override_model_size(profile, overrides, flag), overrides)
+    other = _override_host_layout(other, overrides, notes)
     cluster, changes = other.cluster, dict[str, Any]()
     # A link that did not exist in the measurement has a latency of 0.
-    if figures.link is not None:
-        changes = {"link": figures.link, "latency": cluster.latency or _LATENCY}
-    if figures.intra_link is not None:
-        changes["inside"] = figures.intra_link
+    if overrides.link is not None:
+        changes = {"link": overrides.link, "latency": cluster.latency or _LATENCY}
+    if overrides.intra_link is not None:
+        changes["inside"] = overrides.intra_link
         changes["inside_latency"] = cluster.inside_latency or _INSIDE_LATENCY
-    if figures.latency is not None:
-        changes["latency"] = figures.latency
-    if figures.slow is not None:
-        changes["slow"] = dict(figures.slow)
+    if overrides.latency is not None:
+        changes["latency"] = overrides.latency
+    if overrides.slow is not None:
+        changes["slow"] = dict(overrides.slow)
     uncertain: list[str] = [name for name in ("link", "inside") if name in changes]
-    if figures.step_seconds is not None:
+    if overrides.step_seconds is not None:
         uncertain.append("compute")
     return _widen_measurement_uncertainty(
         replace(other, cluster=replace(cluster, **changes)), uncertain
@@ -138,19 +138,19 @@ def format_lognormal_spec(mean: float, cv: float) -> str:
     return Distribution("lognormal", (mean * math.exp(-variance / 2), math.sqrt(variance))).text
 
 
-def matches_model_size(measured: Measured, parameter_bytes: float) -> bool:
+def matches_model_size(profile: ClusterProfile, parameter_bytes: float) -> bool:
     """Return whether ``parameter_bytes`` is the size of the measured model, within 2 %."""
-    return abs(parameter_bytes / measured.work.parameter_bytes - 1) <= _SIZE_TOLERANCE
+    return abs(parameter_bytes / profile.work.parameter_bytes - 1) <= _SIZE_TOLERANCE
 
 
-def _override_model_size(measured: Measured, figures: Figures, flag: str) -> Measured:
-    work, size = measured.work, figures.parameter_bytes
-    measured_dtype = measured.about.get("dtype", "float32")
-    dtype = figures.dtype or measured_dtype
-    if size is None or (matches_model_size(measured, size) and dtype == measured_dtype):
-        return measured
+def _override_model_size(profile: ClusterProfile, overrides: NominalClusterSpec, flag: str) -> ClusterProfile:
+    work, size = profile.work, overrides.parameter_bytes
+    measured_dtype = profile.about.get("dtype", "float32")
+    dtype = overrides.dtype or measured_dtype
+    if size is None or (matches_model_size(profile, size) and dtype == measured_dtype):
+        return profile
     ratio = size / work.parameter_bytes
-    if figures.step_seconds is None:
+    if overrides.step_seconds is None:
         raise SettingsError(
             f"{flag} makes {size / 1e6:,.4g} MB of parameters, and {work.parameter_bytes / 1e6:,.4g} MB "
             "were measured",
@@ -160,33 +160,35 @@ def _override_model_size(measured: Measured, figures: Figures, flag: str) -> Mea
     if dtype != measured_dtype:  # the measured compression ratios hold only for the measured dtype
         work = replace(work, codings={}, gradient_codings={})
     scaled = replace(work.scaled(ratio), parameter_bytes=size)
-    return replace(measured, work=scaled, model="", about={**measured.about, "dtype": dtype})
+    return replace(profile, work=scaled, model="", about={**profile.about, "dtype": dtype})
 
 
-def _override_step_time(measured: Measured, figures: Figures) -> Measured:
-    law, work = measured.cluster.distribution, measured.work
-    mean, step = law.mean, figures.step_seconds
+def _override_step_time(profile: ClusterProfile, overrides: NominalClusterSpec) -> ClusterProfile:
+    law, work = profile.cluster.distribution, profile.work
+    mean, step = law.mean, overrides.step_seconds
     if step is not None:
         local = min(work.local_seconds, _MAX_OPTIMIZER_SHARE * step)
         mean = step - local
-        measured = replace(measured, work=replace(work, local_seconds=local))
-    cv = figures.step_cv
+        profile = replace(profile, work=replace(work, local_seconds=local))
+    cv = overrides.step_cv
     text = law.scaled(mean / law.mean).text if cv is None else format_lognormal_spec(mean, cv)
-    return replace(measured, cluster=replace(measured.cluster, compute=text))
+    return replace(profile, cluster=replace(profile.cluster, compute=text))
 
 
-def _override_host_layout(measured: Measured, figures: Figures, notes: list[str]) -> Measured:
-    if figures.hosts is None and figures.workers_per_host is None:
-        return measured
-    sizes = count_workers_per_host(measured)
-    if figures.workers_per_host is None:
+def _override_host_layout(
+    profile: ClusterProfile, overrides: NominalClusterSpec, notes: list[str]
+) -> ClusterProfile:
+    if overrides.hosts is None and overrides.workers_per_host is None:
+        return profile
+    sizes = count_workers_per_host(profile)
+    if overrides.workers_per_host is None:
         check_equal_host_sizes(sizes)
-    hosts, size = _resolve_host_layout(figures, len(sizes), sizes[0])
+    hosts, size = _resolve_host_layout(overrides, len(sizes), sizes[0])
     if [size] * hosts == sizes:
-        return measured
-    if hosts > 1 and len(sizes) == 1 and figures.link is None:
+        return profile
+    if hosts > 1 and len(sizes) == 1 and overrides.link is None:
         raise missing_flag_error("--link", "to time several hosts, since only one was measured")
-    if size > 1 and max(sizes) == 1 and figures.intra_link is None:
+    if size > 1 and max(sizes) == 1 and overrides.intra_link is None:
         raise missing_flag_error(
             "--intra-link", "to time links inside a host, since one worker per host was measured"
         )
@@ -194,29 +196,29 @@ def _override_host_layout(measured: Measured, figures: Figures, notes: list[str]
     notes.append(
         f"{known} workers were measured (hosts x workers of each); {hosts} x {size} are extrapolated"
     )
-    other = resize_cluster(measured, hosts, size)
-    if dropped := sorted(set(measured.cluster.slow) - set(other.cluster.slow)):
+    other = resize_cluster(profile, hosts, size)
+    if dropped := sorted(set(profile.cluster.slow) - set(other.cluster.slow)):
         notes.append(f"slow workers that this layout does not have: {dropped}")
     return _widen_measurement_uncertainty(other, ("link", "inside"))
 
 
-def resize_cluster(measured: Measured, hosts: int, workers_per_host: int) -> Measured:
+def resize_cluster(profile: ClusterProfile, hosts: int, workers_per_host: int) -> ClusterProfile:
     """Return the cluster with other numbers of hosts and workers per host, and the same links and speeds."""
     workers = hosts * workers_per_host
-    slow = {worker: factor for worker, factor in measured.cluster.slow.items() if worker < workers}
-    cluster = replace(measured.cluster, hosts=_assign_workers_to_hosts(hosts, workers_per_host), slow=slow)
-    return replace(measured, workers=workers, cluster=cluster)
+    slow = {worker: factor for worker, factor in profile.cluster.slow.items() if worker < workers}
+    cluster = replace(profile.cluster, hosts=_assign_workers_to_hosts(hosts, workers_per_host), slow=slow)
+    return replace(profile, workers=workers, cluster=cluster)
 
 
-def count_workers_per_host(measured: Measured) -> list[int]:
+def count_workers_per_host(profile: ClusterProfile) -> list[int]:
     """Return the number of workers on each host."""
-    numbers = measured.hosts
+    numbers = profile.hosts
     return [numbers.count(host) for host in dict.fromkeys(numbers)]
 
 
-def _widen_measurement_uncertainty(measured: Measured, names: Sequence[str]) -> Measured:
-    wider = {name: max(UNCERTAINTY[name], measured.uncertainty.get(name, 0.0)) for name in names}
-    return replace(measured, uncertainty={**measured.uncertainty, **wider})
+def _widen_measurement_uncertainty(profile: ClusterProfile, names: Sequence[str]) -> ClusterProfile:
+    wider = {name: max(UNCERTAINTY[name], profile.uncertainty.get(name, 0.0)) for name in names}
+    return replace(profile, uncertainty={**profile.uncertainty, **wider})
 
 
 def _assign_workers_to_hosts(hosts: int, workers_per_host: int) -> tuple[int, ...]:
@@ -224,16 +226,16 @@ def _assign_workers_to_hosts(hosts: int, workers_per_host: int) -> tuple[int, ..
 
 
 def _resolve_host_layout(
-    figures: Figures, default_hosts: int, default_workers_per_host: int
+    overrides: NominalClusterSpec, default_hosts: int, default_workers_per_host: int
 ) -> tuple[int, int]:
     """Return the user's numbers of hosts and of workers per host, with defaults for those not supplied."""
-    for flag, value in (("--hosts", figures.hosts), ("--workers-per-host", figures.workers_per_host)):
+    for flag, value in (("--hosts", overrides.hosts), ("--workers-per-host", overrides.workers_per_host)):
         if value is not None and value < 1:
             advice = "count the machines, and the workers on each"
             raise out_of_range(flag, value, "a whole number, 1 or more", advice)
     default_hosts, default_workers_per_host = (
-        figures.hosts or default_hosts,
-        figures.workers_per_host or default_workers_per_host,
+        overrides.hosts or default_hosts,
+        overrides.workers_per_host or default_workers_per_host,
     )
     if default_hosts * default_workers_per_host > MAX_WORKERS:
         raise SettingsError(

@@ -11,22 +11,22 @@ import torch
 
 from hf_decentral.timing.codec_costs import METHODS, CodecCosts, measure_codec_costs, measure_quantizer_costs
 from hf_decentral.timing.describe import describe_cluster
-from hf_decentral.timing.measured import LinkProbeResult, Measured, Shapes
+from hf_decentral.timing.measured import ClusterProfile, LinkProbeResult, Shapes
 from hf_decentral.timing.probe import Progress, probe_links
-from hf_decentral.timing.timers import StepSummary
+from hf_decentral.timing.timers import StepTimeSummary
 
 
 @dataclass(frozen=True)
 class RawMeasurements:
     """The raw step times, codec costs and link measurements of all workers."""
 
-    steps: Sequence[StepSummary]  # by worker
+    steps: Sequence[StepTimeSummary]  # by worker
     costs: Sequence[CodecCosts]  # by worker
     probed: LinkProbeResult
     shapes: Shapes  # of the trained parameters
     about: dict[str, Any] = field(default_factory=dict)  # extra information for the cluster file
 
-    def build_cluster_description(self, steps: Sequence[StepSummary], model: str = "") -> Measured:
+    def build_cluster_description(self, steps: Sequence[StepTimeSummary], model: str = "") -> ClusterProfile:
         """Build the planner's cluster description from these measurements and each worker's step times.
 
         The encoding and decoding times are scaled to the size of the model whose steps were timed.
@@ -38,7 +38,7 @@ class RawMeasurements:
 
 
 def measure_cluster(
-    steps: Sequence[StepSummary],
+    steps: Sequence[StepTimeSummary],
     shapes: Shapes,
     hosts: Sequence[int],
     device: torch.device,

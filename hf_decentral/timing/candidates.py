@@ -14,12 +14,12 @@ from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import Local, State
 from hf_decentral.codecs.formats import FORMATS, GRADIENT_ONLY, PLAIN, QUANTIZED, get_gossip_format
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.engine.bucket import Buckets, BucketTransfer
+from hf_decentral.engine.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.engine.plan import make_plan
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.timing.assumed import STEP_PASSES
 from hf_decentral.timing.codec_costs import count_bytes_per_element, guess_transformer_shapes
-from hf_decentral.timing.measured import CompressionCost, Measured
+from hf_decentral.timing.measured import ClusterProfile, CompressionCost
 from hf_decentral.timing.units import DTYPES
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
@@ -85,7 +85,7 @@ class _CodecDetectingTransport(Memory):
 
 
 @lru_cache(maxsize=64)
-def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> TrialExchangeResult:
+def measure_averaging_payload(name: str, dtype: torch.dtype = torch.float32) -> TrialExchangeResult:
     """Try an averaging method once on two in-memory workers with random parameters.
 
     Return the bytes sent relative to the parameters' size, and the fraction of the workers' difference that
@@ -98,13 +98,13 @@ def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> TrialExcha
     topology, transport, state = complete(2), _CodecDetectingTransport(2), State()
     state.local = Local(workers=(0, 1), loss=torch.ones(2))
     x = torch.zeros(2, _MATRIX_SIDE, _MATRIX_SIDE, dtype=dtype)
-    bucket = Buckets([x], 2, inf)[0]
+    bucket = ParameterBuckets([x], 2, inf)[0]
     if method.prepare is not None:
         method.prepare(bucket.x, topology.rounds(), bucket.layout, state)
     x.copy_(_WEIGHT_STD * torch.randn(x.shape, generator=torch.Generator().manual_seed(0)))
     before = float((x[0] - x[1]).double().norm())
     bucket.copy_from_params()
-    bucket.apply(
+    bucket.apply_average(
         BucketTransfer(method(bucket.x, topology(0), state), bucket.x, transport, 0, 0, method.background),
         state,
     )
@@ -114,33 +114,33 @@ def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> TrialExcha
     )
 
 
-def get_parameter_dtype(measured: Measured) -> torch.dtype:
+def get_parameter_dtype(profile: ClusterProfile) -> torch.dtype:
     """Return the dtype in which the parameters are sent; float32 if the cluster file names none."""
-    name = str(measured.about.get("dtype", "")).removeprefix("torch.")
+    name = str(profile.about.get("dtype", "")).removeprefix("torch.")
     dtype: torch.dtype = getattr(torch, name if name in DTYPES else "float32")
     return dtype
 
 
-def estimate_averaging_cost(measured: Measured, name: str) -> CompressionCost | None:
+def estimate_averaging_cost(profile: ClusterProfile, name: str) -> CompressionCost | None:
     """Return an averaging method's compression cost, or None if it sends raw parameters.
 
-    Without a measurement, the bytes are counted by :func:`measure_payload`. The seconds are scaled
+    Without a measurement, the bytes are counted by :func:`measure_averaging_payload`. The seconds are scaled
     from the optimizer step by the number of memory passes, since both are limited by memory bandwidth.
 
     Raises:
         SettingsError: no method has that name.
     """
-    known = measured.work.codings.get(name)
+    known = profile.work.codings.get(name)
     if known is not None:
         return known
-    counted = measure_payload(name, get_parameter_dtype(measured))
+    counted = measure_averaging_payload(name, get_parameter_dtype(profile))
     if not counted.encoded and counted.share >= 1:
         return None
-    one_pass = measured.work.local_seconds / STEP_PASSES
+    one_pass = profile.work.local_seconds / STEP_PASSES
     return CompressionCost(counted.share, ENCODE_PASSES * one_pass, DECODE_PASSES * one_pass)
 
 
-def estimate_quantizer_cost(measured: Measured, fmt: str) -> CompressionCost:
+def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCost:
     """Return the relative message size of a quantized All-Reduce, and its seconds to encode and decode all
     gradients once.
 
@@ -148,11 +148,10 @@ def estimate_quantizer_cost(measured: Measured, fmt: str) -> CompressionCost:
     measured ones if available. Otherwise they are estimated from the matching gossip codec or, failing that,
     from the optimizer's step time.
     """
-    work, width = measured.work, get_parameter_dtype(measured).itemsize
+    work, width = profile.work, get_parameter_dtype(profile).itemsize
     shapes = work.shapes or guess_transformer_shapes(work.parameter_bytes / width)
     share = (
-        count_bytes_per_element(shapes, fmt, measured.workers, measured.about.get("backend") == "gloo")
-        / width
+        count_bytes_per_element(shapes, fmt, profile.workers, profile.about.get("backend") == "gloo") / width
     )
     if known := work.gradient_codings.get(fmt) or work.codings.get(fmt):
         return replace(known, payload=share)
@@ -162,7 +161,7 @@ def estimate_quantizer_cost(measured: Measured, fmt: str) -> CompressionCost:
 
 
 @dataclass(frozen=True)
-class Candidate:
+class CandidateConfig:
     """One configuration to compare: All-Reduce or a gossip topology, with an averaging method.
 
     Attributes:
@@ -181,16 +180,16 @@ class Candidate:
 
 
 def list_candidates(
-    measured: Measured,
+    profile: ClusterProfile,
     names: Sequence[str] | None = None,
     averagings: Sequence[str] | None = None,
     order: str = "awc",
     delay: int | None = None,
-) -> tuple[list[Candidate], dict[str, str]]:
+) -> tuple[list[CandidateConfig], dict[str, str]]:
     """List the configurations to compare: All-Reduce first, then each topology with each averaging.
 
     Args:
-        measured: the cluster.
+        profile: the cluster.
         names: topologies, as :func:`hf_decentral.topology.build` reads them; None: those of
             :data:`TOPOLOGIES` that fit these workers, without duplicates.
         averagings: averaging methods; None: those of :data:`AVERAGINGS` and the measured ones that save
@@ -204,58 +203,64 @@ def list_candidates(
     Raises:
         SettingsError: a name that does not exist.
     """
-    usual = dict.fromkeys((*AVERAGINGS, *measured.work.codings))
+    usual = dict.fromkeys((*AVERAGINGS, *profile.work.codings))
     asked = [*usual, *GRADIENT_ONLY] if averagings is None else averagings
     tried = [name for name in asked if name not in GRADIENT_ONLY]
     for name in tried:
         methods.build(name)
-    chosen, left_out = [Candidate(ALLREDUCE, PLAIN)], dict[str, str]()
-    if measured.workers == 1:
+    chosen, left_out = [CandidateConfig(ALLREDUCE, PLAIN)], dict[str, str]()
+    if profile.workers == 1:
         return chosen, left_out
-    chosen += [Candidate(ALLREDUCE, name) for name in _list_gradient_formats(measured) if name in asked]
-    left_out |= _explain_unusable_formats(measured, names or (), averagings or ())
-    for name, topology in _build_topologies(measured, names, left_out):
+    chosen += [CandidateConfig(ALLREDUCE, name) for name in _list_gradient_formats(profile) if name in asked]
+    left_out |= _explain_unusable_formats(profile, names or (), averagings or ())
+    for name, topology in _build_topologies(profile, names, left_out):
         for averaging in tried:
             optional = averaging != PLAIN and averagings is None
-            if optional and not is_worth_compressing(topology, measured, averaging):
+            if optional and not is_worth_compressing(topology, profile, averaging):
                 continue
             try:
                 plan = make_plan(
-                    topology, order, averaging, measured.workers, measured.hosts, _BUCKET_MB, delay
+                    topology, order, averaging, profile.workers, profile.hosts, _BUCKET_MB, delay
                 )
             except (SettingsError, TopologyError) as error:
                 if names is not None or averagings is not None:
                     left_out[f"{name} + {averaging}"] = _format_error_in_one_line(error)
                 continue
-            chosen.append(Candidate(topology.name, averaging, topology, plan.order.value, plan.extra_delay))
+            chosen.append(
+                CandidateConfig(topology.name, averaging, topology, plan.order.value, plan.extra_delay)
+            )
     return chosen, left_out
 
 
-def _list_gradient_formats(measured: Measured) -> list[str]:
+def _list_gradient_formats(profile: ClusterProfile) -> list[str]:
     """Return the compression formats that All-Reduce can use on this cluster; quantized ones need several
     hosts.
     """
     unquantized = (name for name in FORMATS if name not in QUANTIZED)
-    hooks = [name for name in unquantized if measure_payload(name, get_parameter_dtype(measured)).share < 1]
-    return [*hooks, *QUANTIZED] if len(set(measured.hosts)) > 1 else hooks
+    hooks = [
+        name
+        for name in unquantized
+        if measure_averaging_payload(name, get_parameter_dtype(profile)).share < 1
+    ]
+    return [*hooks, *QUANTIZED] if len(set(profile.hosts)) > 1 else hooks
 
 
 def _explain_unusable_formats(
-    measured: Measured, names: Sequence[str], averagings: Sequence[str]
+    profile: ClusterProfile, names: Sequence[str], averagings: Sequence[str]
 ) -> dict[str, str]:
     """Return an explanation for each requested pair of topology and gradient format that cannot run.
 
     Some formats exist only for All-Reduce between hosts, so gossip and a single host cannot use them.
     """
     reasons = {name: "only All-Reduce has this averaging" for name in names if name != ALLREDUCE}
-    if len(set(measured.hosts)) == 1:
+    if len(set(profile.hosts)) == 1:
         reasons[ALLREDUCE] = "gradients are quantized only between hosts"
     formats = [fmt for fmt in averagings if fmt in GRADIENT_ONLY]
     return {f"{name} + {fmt}": reason for name, reason in reasons.items() for fmt in formats}
 
 
 def _build_topologies(
-    measured: Measured, names: Sequence[str] | None, left_out: dict[str, str]
+    profile: ClusterProfile, names: Sequence[str] | None, left_out: dict[str, str]
 ) -> Iterator[tuple[str, Topology]]:
     """Yield the name and object of each topology that supports this cluster's workers and hosts.
 
@@ -266,7 +271,7 @@ def _build_topologies(
         if name == ALLREDUCE:
             continue
         try:
-            topology = topologies.build(name, measured.workers, measured.hosts)
+            topology = topologies.build(name, profile.workers, profile.hosts)
         except TopologyError as error:
             if names is not None:
                 left_out[name] = _format_error_in_one_line(error)
@@ -301,7 +306,7 @@ def get_topology_equivalence_key(topology: Topology) -> Hashable:
     return (*rounds, bool(find_sharded_rounds(topology)))
 
 
-def is_worth_compressing(topology: Topology, measured: Measured, averaging: str) -> bool:
+def is_worth_compressing(topology: Topology, profile: ClusterProfile, averaging: str) -> bool:
     """Return whether an averaging method saves bytes on this topology without too much extra memory."""
     if topology.period is None:
         return False
@@ -309,13 +314,13 @@ def is_worth_compressing(topology: Topology, measured: Measured, averaging: str)
     if methods.build(averaging).repeats and len(active) > MAX_STATEFUL_ROUNDS:
         return False
     if (
-        averaging not in measured.work.codings
-        and not measure_payload(averaging, get_parameter_dtype(measured)).encoded
+        averaging not in profile.work.codings
+        and not measure_averaging_payload(averaging, get_parameter_dtype(profile)).encoded
     ):
         return False
-    cost = estimate_averaging_cost(measured, averaging)
+    cost = estimate_averaging_cost(profile, averaging)
     if cost is None:
         return False
-    return cost.payload * count_mean_copies_sent(topology, active, coded=True) < count_mean_copies_sent(
+    return cost.payload * count_mean_copies_sent(topology, active, compressed=True) < count_mean_copies_sent(
         topology, active
     )

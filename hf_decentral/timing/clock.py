@@ -29,7 +29,7 @@ from hf_decentral.engine.plan import Order
 from hf_decentral.errors import no_workers_left_error, out_of_range, unknown_name
 from hf_decentral.rounds import Round
 from hf_decentral.timing.cluster import Cluster, Vector
-from hf_decentral.timing.links import Links, RoundCosts
+from hf_decentral.timing.links import NetworkCostModel, RoundCosts
 from hf_decentral.topology.base import Topology
 
 
@@ -42,7 +42,7 @@ class RoundTraffic(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Exchange:
+class StepTransfers:
     """The network transfers of one simulated training step, and the time to encode and average their data."""
 
     # Phases run in sequence. Each lists its concurrent transfers: link costs, and one worker's payload bytes.
@@ -53,15 +53,15 @@ class Exchange:
     buckets: int = 1  # number of buckets, which arrive and are averaged one by one
     at_once: bool = False  # whether averaging waits until everything has arrived
 
-    def arrival_times(self, begun: Vector, share: float = 1.0) -> Vector:
-        """Return when each worker has received the fraction ``share`` of its incoming bytes, ``[W]`` in
+    def arrival_times(self, start_times: Vector, fraction: float = 1.0) -> Vector:
+        """Return when each worker has received the fraction ``fraction`` of its incoming bytes, ``[W]`` in
         seconds.
 
-        ``begun`` is the time at which each worker starts sending.
+        ``start_times`` is the time at which each worker starts sending.
         """
-        at = begun
+        at = start_times
         for phase in self.phases:
-            at = np.maximum.reduce([at, *(costs.arrival_times(at, share * size) for costs, size in phase)])
+            at = np.maximum.reduce([at, *(costs.arrival_times(at, fraction * size) for costs, size in phase)])
         return at
 
 
@@ -90,7 +90,7 @@ class Clock:
         if late_by < 0:
             raise out_of_range("late_by", late_by, "0 or more", "0 means no extra delay")
         self.step = 0
-        self.links = Links(cluster, workers, topology)
+        self.links = NetworkCostModel(cluster, workers, topology)
         self._cluster, self._seed, self._order = cluster, seed, Order(order)
         self._times: Vector = np.zeros(workers)
         self._arrived: Vector = np.zeros(workers)  # end of each worker's latest exchange
@@ -117,7 +117,7 @@ class Clock:
         times: Vector = self._times.copy()
         return times
 
-    def build_exchange(self, phases: Sequence[Sequence[RoundTraffic]]) -> Exchange | None:
+    def build_exchange(self, phases: Sequence[Sequence[RoundTraffic]]) -> StepTransfers | None:
         """Convert the bytes sent in one step into the transfer costs that :meth:`advance` takes.
 
         Return None if nothing was sent.
@@ -129,11 +129,13 @@ class Clock:
                     advice = "take the rounds of a topology for the workers of this clock"
                     raise out_of_range("round.workers", sent.round.workers, f"{self.workers}", advice)
             costs = [(self.links.get_round_costs(sent.round, sent.coded), sent.bytes) for sent in phase]
-            transfers.append([(cost, size / cost.copies) for cost, size in costs if cost.copies])
-        return Exchange(transfers) if any(transfers) else None
+            transfers.append(
+                [(cost, size / cost.mean_copies_sent) for cost, size in costs if cost.mean_copies_sent]
+            )
+        return StepTransfers(transfers) if any(transfers) else None
 
     def advance(
-        self, exchange: Exchange | None, local_seconds: float = 0.0, absent: Collection[int] = ()
+        self, exchange: StepTransfers | None, local_seconds: float = 0.0, absent: Collection[int] = ()
     ) -> None:
         """Simulate one training step, and advance each worker's time by its compute and communication.
 
@@ -168,7 +170,7 @@ class Clock:
         self.step += 1
 
     def _compute_averaging_end_times(
-        self, exchange: Exchange, send_start_times: Vector, ready_times: Vector
+        self, exchange: StepTransfers, send_start_times: Vector, ready_times: Vector
     ) -> Vector:
         """Return the time at which each worker has received and averaged its neighbours' parameters.
 

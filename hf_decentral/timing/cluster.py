@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hf_decentral.errors import SettingsError, out_of_range
-from hf_decentral.names import NameTable
+from hf_decentral.names import NameRegistry
 from hf_decentral.timing.units import bits_per_second
 from hf_decentral.topology.base import Hosts
 
@@ -27,7 +27,7 @@ Vector = NDArray[np.float64]
 Numbers = tuple[float, ...]
 
 
-class RandomStream(IntEnum):
+class RandomStreamId(IntEnum):
     """Identifies what a random number is drawn for, so that different uses get independent numbers."""
 
     COMPUTE = 0
@@ -37,7 +37,7 @@ class RandomStream(IntEnum):
 
 
 @lru_cache(maxsize=256)  # the compared methods draw the same steps again
-def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStream) -> Vector:
+def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStreamId) -> Vector:
     """Return one uniform random number in (0, 1) per worker, determined by seed, step and purpose.
 
     The array is cached: do not modify it.
@@ -50,7 +50,7 @@ def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStream) -> 
     return fractions
 
 
-def draw_uniform(seed: int, step: int, worker: int, purpose: RandomStream) -> float:
+def draw_uniform(seed: int, step: int, worker: int, purpose: RandomStreamId) -> float:
     """Return one worker's uniform random number in (0, 1), determined by seed, step and purpose."""
     return float(draw_uniforms(seed, step, worker + 1, purpose)[worker])
 
@@ -79,7 +79,7 @@ class _DistributionFamily(NamedTuple):
     mean: Callable[[Numbers], float]
 
 
-_FAMILIES = NameTable(
+_FAMILIES = NameRegistry(
     "distribution of compute times",
     {
         "constant": _DistributionFamily(
@@ -243,15 +243,15 @@ class Cluster:
     def seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
         """Draw each worker's random compute time for a step, ``[W]`` in seconds."""
         times = self.distribution.quantile(
-            self._correlate_quantiles(draw_uniforms(seed, step, workers, RandomStream.COMPUTE), step, seed)
+            self._correlate_quantiles(draw_uniforms(seed, step, workers, RandomStreamId.COMPUTE), step, seed)
         )
         for worker, factor in self.slow.items():
             times[worker] *= factor
         return times
 
-    def seconds_of(self, worker: int, step: int, seed: int = 0) -> float:
+    def draw_worker_seconds(self, worker: int, step: int, seed: int = 0) -> float:
         """Draw one worker's random compute time for a step, in seconds."""
-        own = np.array([draw_uniform(seed, step, worker, RandomStream.COMPUTE)])
+        own = np.array([draw_uniform(seed, step, worker, RandomStreamId.COMPUTE)])
         return float(
             self.distribution.quantile(self._correlate_quantiles(own, step, seed))[0]
         ) * self.slow.get(worker, 1.0)
@@ -265,7 +265,7 @@ class Cluster:
             return quantiles
         import torch
 
-        common = normal_quantile(np.array([draw_uniform(seed, step, 0, RandomStream.COMMON)]))
+        common = normal_quantile(np.array([draw_uniform(seed, step, 0, RandomStreamId.COMMON)]))
         mixed = (
             math.sqrt(1 - self.correlation) * normal_quantile(quantiles)
             + math.sqrt(self.correlation) * common

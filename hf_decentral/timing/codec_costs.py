@@ -16,7 +16,7 @@ from hf_decentral import averaging
 from hf_decentral.averaging import Joined, State
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.quantizer import make_quantizer
-from hf_decentral.codecs.tiles import Chunk, choose_chunk_size, split_into_chunks
+from hf_decentral.codecs.tiles import GradientChunk, choose_chunk_size, split_into_chunks
 from hf_decentral.rounds import Round
 from hf_decentral.timing.measured import CompressionCost, Shapes
 from hf_decentral.transport.combine import WeightedSumCalculator, sum_decoded_messages
@@ -167,7 +167,7 @@ def guess_transformer_shapes(parameters: float) -> Shapes:
 
 
 @lru_cache(maxsize=256)
-def _plan_gradient_chunks(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> list[Chunk]:
+def _plan_gradient_chunks(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> list[GradientChunk]:
     named = {str(k): shape for k, shape in enumerate(reversed(shapes))}
     return split_into_chunks(
         named, choose_chunk_size(sum(map(math.prod, shapes)), on_cpu), workers, QUANTIZED[fmt]
@@ -214,7 +214,7 @@ def measure_quantizer_costs(
     return codings
 
 
-def _make_quantizer_microbenchmark(chunk: Chunk, device: torch.device) -> Workload:
+def _make_quantizer_microbenchmark(chunk: GradientChunk, device: torch.device) -> Workload:
     """Return a function that quantizes and dequantizes a chunk of gradients, and returns the seconds of each.
 
     The times include copying the gradients in and out.

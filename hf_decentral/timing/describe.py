@@ -16,15 +16,15 @@ from hf_decentral.timing.cluster import Distribution, Vector, normal_quantile
 from hf_decentral.timing.codec_costs import CodecCosts
 from hf_decentral.timing.measured import (
     EQUAL_LAYERS,
+    ClusterProfile,
     CompressionCost,
     LinkEstimate,
     LinkProbeResult,
-    Measured,
+    ModelWorkload,
     Piece,
     Shapes,
-    Work,
 )
-from hf_decentral.timing.timers import StepSummary
+from hf_decentral.timing.timers import StepTimeSummary
 
 MAX_GRADIENT_GROUPS = 32
 _MIN_SLOW_RATIO = 1.01  # a smaller difference between two workers' median times is ignored
@@ -118,21 +118,21 @@ def _fit_empirical_quantiles(times: Vector) -> tuple[float, ...]:
 
 
 def describe_cluster(
-    steps: Sequence[StepSummary],
-    probed: LinkProbeResult,
+    steps: Sequence[StepTimeSummary],
+    link_probe: LinkProbeResult,
     costs: Sequence[CodecCosts] = (),
     *,
     model: str = "",
     about: Mapping[str, Any] | None = None,
     shapes: Shapes = (),
-) -> Measured:
+) -> ClusterProfile:
     """Build the planner's cluster description from raw step times, link measurements and codec costs.
 
     It is deterministic, so all workers get the same result.
 
     Args:
         steps: the step times of each worker, at least one step each.
-        probed: the measured links.
+        link_probe: the measured links.
         costs: the codec costs of each worker; if omitted, averaging and encoding take no time.
         model: the name of the model.
         about: extra information to store in the cluster file.
@@ -143,15 +143,15 @@ def describe_cluster(
     normalized = [seconds / slow.get(worker, 1.0) for worker, own in enumerate(times) for seconds in own]
     forward = estimate_forward_time_fraction(steps)
     cluster = replace(
-        probed.cluster,
+        link_probe.cluster,
         compute=fit_distribution(normalized),
         slow=slow,
         correlation=estimate_compute_time_correlation(times),
     )
     uncertainty = {"compute": estimate_compute_time_uncertainty(times)}
-    uncertainty |= {name: line.spread / 2 for name, line in get_link_estimates(probed).items()}
+    uncertainty |= {name: line.spread / 2 for name, line in get_link_estimates(link_probe).items()}
     typical = _compute_median_codec_costs(costs) if costs else CodecCosts()
-    work = Work(
+    work = ModelWorkload(
         parameter_bytes=steps[0].parameter_bytes,
         forward_share=forward,
         local_seconds=median(median(own.local_seconds) for own in steps),
@@ -161,13 +161,13 @@ def describe_cluster(
         gradient_codings=typical.gradient_codings,
         shapes=shapes,
     )
-    metadata = {**_collect_measurement_metadata(probed, steps), **(about or {})}
-    return Measured(len(steps), cluster, work, model, uncertainty, metadata)
+    metadata = {**_collect_measurement_metadata(link_probe, steps), **(about or {})}
+    return ClusterProfile(len(steps), cluster, work, model, uncertainty, metadata)
 
 
-def get_link_estimates(probed: LinkProbeResult) -> dict[str, LinkEstimate]:
+def get_link_estimates(link_probe: LinkProbeResult) -> dict[str, LinkEstimate]:
     """Return the measured links by kind: ``"link"`` between hosts, ``"inside"`` within a host."""
-    both = {"link": probed.between, "inside": probed.inside}
+    both = {"link": link_probe.between, "inside": link_probe.inside}
     return {name: line for name, line in both.items() if line is not None}
 
 
@@ -227,7 +227,7 @@ def estimate_compute_time_uncertainty(times: Sequence[Sequence[float]]) -> float
     return _compute_interquartile_range(blocks) / 2
 
 
-def estimate_forward_time_fraction(steps: Sequence[StepSummary]) -> float:
+def estimate_forward_time_fraction(steps: Sequence[StepTimeSummary]) -> float:
     """Return the forward pass's fraction of a step's compute time.
 
     If no worker timed the forward pass, assume a third, capped at the point where the first gradient was
@@ -236,26 +236,28 @@ def estimate_forward_time_fraction(steps: Sequence[StepSummary]) -> float:
     known = [own.forward_share for own in steps if own.forward_share is not None]
     if known:
         return min(0.99, median(known))
-    return min([Work.forward_share, *(time for time, _ in steps[0].ready)])
+    return min([ModelWorkload.forward_share, *(time for time, _ in steps[0].ready)])
 
 
-def group_gradients_by_ready_time(ready: Sequence[tuple[float, int]], forward: float) -> tuple[Piece, ...]:
+def group_gradients_by_ready_time(
+    ready_times: Sequence[tuple[float, int]], forward_seconds: float
+) -> tuple[Piece, ...]:
     """Merge gradients into groups in the order in which backward produces them.
 
     Return, for each group, the fraction of backward after which it is ready and its fraction of the bytes.
 
     Args:
-        ready: when each gradient is ready, and its size, as in :attr:`StepSummary.ready`.
-        forward: the forward pass's share of the compute time.
+        ready_times: when each gradient is ready, and its size, as in :attr:`StepTimeSummary.ready`.
+        forward_seconds: the forward pass's share of the compute time.
     """
-    whole = sum(size for _, size in ready)
+    whole = sum(size for _, size in ready_times)
     if not whole:
         return EQUAL_LAYERS
     groups: list[Piece] = []
     held, latest = 0, 0.0
-    for time, size in sorted(ready):
+    for time, size in sorted(ready_times):
         held += size
-        latest = max(latest, min(1.0, max(0.0, (time - forward) / (1 - forward))))
+        latest = max(latest, min(1.0, max(0.0, (time - forward_seconds) / (1 - forward_seconds))))
         if held * MAX_GRADIENT_GROUPS >= whole:
             groups.append((latest, held / whole))
             held = 0
@@ -291,15 +293,21 @@ def _compute_median_compression_costs(
     }
 
 
-def _collect_measurement_metadata(probed: LinkProbeResult, steps: Sequence[StepSummary]) -> dict[str, Any]:
-    tables = {name: [asdict(row) for row in line.rows] for name, line in get_link_estimates(probed).items()}
-    if probed.reduced:
-        tables["all-reduce"] = [asdict(row) for row in probed.reduced]
+def _collect_measurement_metadata(
+    link_probe: LinkProbeResult, steps: Sequence[StepTimeSummary]
+) -> dict[str, Any]:
+    tables = {
+        name: [asdict(row) for row in line.rows] for name, line in get_link_estimates(link_probe).items()
+    }
+    if link_probe.reduced:
+        tables["all-reduce"] = [asdict(row) for row in link_probe.reduced]
     return {
-        "backend": probed.backend,
+        "backend": link_probe.backend,
         "dtype": str(steps[0].dtype).removeprefix("torch."),
         "steps": [len(own.compute_seconds) for own in steps],
         "mean_compute_seconds": [mean(own.compute_seconds) for own in steps],
         "messages": tables,
-        "host_bits_per_second": {name: list(line.rates) for name, line in get_link_estimates(probed).items()},
+        "host_bits_per_second": {
+            name: list(line.rates) for name, line in get_link_estimates(link_probe).items()
+        },
     }

@@ -6,7 +6,7 @@ neighbours: a bucket is sent once backward has produced its last gradient. The q
 modelled on :mod:`hf_decentral.engine.all_reduce`.
 
 How much communication slows the compute is measured, not derived: see the overheads in
-:class:`hf_decentral.timing.measured.Work`.
+:class:`hf_decentral.timing.measured.ModelWorkload`.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from hf_decentral.errors import out_of_range
-from hf_decentral.timing.clock import Clock, Exchange
+from hf_decentral.timing.clock import Clock, StepTransfers
 from hf_decentral.timing.cluster import Cluster, Vector
-from hf_decentral.timing.links import CollectiveCosts, Links, RoundCosts
-from hf_decentral.timing.measured import CompressionCost, Measured, Work
+from hf_decentral.timing.links import CollectiveCosts, NetworkCostModel, RoundCosts
+from hf_decentral.timing.measured import ClusterProfile, CompressionCost, ModelWorkload
 from hf_decentral.topology.base import Topology
 
 MIB = 2.0**20
@@ -32,7 +32,7 @@ _HALF_BYTE = 0.5  # tolerance, since shares of the bytes are rounded
 
 
 @dataclass(frozen=True)
-class Method:
+class SyncMethodSpec:
     """The properties of a synchronization method (All-Reduce or gossip) that determine its step time.
 
     Attributes:
@@ -74,7 +74,7 @@ class StepTimeBreakdown:
     limited_by: str
 
 
-class StepSimulation:
+class StepTimeSimulator:
     """Simulates the step times of workers that all use one synchronization method.
 
     Args:
@@ -85,7 +85,9 @@ class StepSimulation:
         seed: the seed of the compute times.
     """
 
-    def __init__(self, cluster: Cluster, work: Work, method: Method, workers: int, seed: int = 0) -> None:
+    def __init__(
+        self, cluster: Cluster, work: ModelWorkload, method: SyncMethodSpec, workers: int, seed: int = 0
+    ) -> None:
         self._cluster, self._work, self._method, self._seed = cluster, work, method, seed
         self._workers = workers
         self._clock = Clock(cluster, workers, method.order or "awc", seed, method.late_by, method.topology)
@@ -105,7 +107,7 @@ class StepSimulation:
         copies = 0.0
         for step in range(steps):
             costs = self._get_round_costs(step - self._method.late_by)
-            copies += 0.0 if costs is None else costs.copies
+            copies += 0.0 if costs is None else costs.mean_copies_sent
             if self._method.order is None:
                 ends[step + 1] = self._simulate_gradient_averaging_step(step, ends[step], costs)
             else:
@@ -121,17 +123,19 @@ class StepSimulation:
         coding = self._method.coding
         return self._work.parameter_bytes * (1.0 if coding is None else coding.payload)
 
-    def _build_parameter_exchange(self, costs: RoundCosts) -> Exchange:
+    def _build_parameter_exchange(self, costs: RoundCosts) -> StepTransfers:
         """Return the transfer and averaging costs of one step's parameter exchange."""
         work, coding = self._work, self._method.coding
         phases = [[(costs, self._payload_bytes)]]
         chunks = max(1, round(work.parameter_bytes / self._method.bucket_bytes))
         overhead = self._estimate_overhead_seconds(costs)
         if coding is None:
-            return Exchange(phases, 0.0, work.combine_seconds * costs.max_messages_received, overhead, chunks)
+            return StepTransfers(
+                phases, 0.0, work.combine_seconds * costs.max_messages_received, overhead, chunks
+            )
         # One thread encodes, sends, waits for and decodes a bucket before it starts the next.
         before = coding.before_seconds + (costs.max_messages_received - 1) * coding.after_seconds
-        return Exchange(phases, before, coding.after_seconds, overhead, chunks, at_once=True)
+        return StepTransfers(phases, before, coding.after_seconds, overhead, chunks, at_once=True)
 
     def _simulate_gradient_averaging_step(self, step: int, begin: Vector, costs: RoundCosts | None) -> Vector:
         """Simulate a step that averages gradients during backward, and return each worker's end time,
@@ -194,8 +198,10 @@ def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: f
     sizes = np.unique(range(workers) if cluster.hosts is None else cluster.hosts, return_counts=True)[1]
     inside = int(sizes[0]) if len(set(sizes)) == 1 else 1
     alone = min(1.0, inside * cluster.alone)  # as many workers use the link at once
-    between = Links(replace(cluster, hosts=None, alone=alone), workers // inside).estimate_all_reduce_costs()
-    exact = Links(replace(cluster, hosts=(0,) * inside), inside).estimate_all_reduce_costs()
+    between = NetworkCostModel(
+        replace(cluster, hosts=None, alone=alone), workers // inside
+    ).estimate_all_reduce_costs()
+    exact = NetworkCostModel(replace(cluster, hosts=(0,) * inside), inside).estimate_all_reduce_costs()
     crossing = sizes.max() / inside  # workers that share a host's link, each with its whole payload
     direct = 2 * cluster.latency if workers > inside else 0.0  # to the owner and back, not around a ring
     seconds = CollectiveCosts(
@@ -205,24 +211,24 @@ def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: f
         direct + 2 * exact.groups.latency,
         crossing * between.groups.per_byte[:, :1] + 2 / share * exact.groups.per_byte,
     )
-    sent = between.copies / inside + 2 / share * exact.copies
+    sent = between.mean_copies_sent / inside + 2 / share * exact.mean_copies_sent
     return RoundCosts(np.full(workers, sent), between.messages, seconds)
 
 
-def plan_ddp_buckets(work: Work, size: float = DDP_BUCKET) -> list[tuple[float, float]]:
+def plan_ddp_buckets(workload: ModelWorkload, bucket_bytes: float = DDP_BUCKET) -> list[tuple[float, float]]:
     """Predict how DDP groups the model's gradients into buckets.
 
     Return two numbers per bucket: the fraction of the backward pass after which it is full, and its fraction
-    of all bytes. The first bucket is full once it reaches 1 MiB, the others at ``size`` bytes.
+    of all bytes. The first bucket is full once it reaches 1 MiB, the others at ``bucket_bytes`` bytes.
     """
     full: list[tuple[float, float]] = []
-    held, limit = 0.0, min(DDP_FIRST, size)
-    for time, share in work.pieces:
+    held, limit = 0.0, min(DDP_FIRST, bucket_bytes)
+    for time, share in workload.pieces:
         held += share
-        if held * work.parameter_bytes >= limit - _HALF_BYTE:
+        if held * workload.parameter_bytes >= limit - _HALF_BYTE:
             full.append((time, held))
-            held, limit = 0.0, size
-    return [*full, (work.pieces[-1][0], held)] if held > 0 else full
+            held, limit = 0.0, bucket_bytes
+    return [*full, (workload.pieces[-1][0], held)] if held > 0 else full
 
 
 def split_gradient_buckets(
@@ -240,7 +246,7 @@ def split_gradient_buckets(
 
 
 def simulate_step_breakdown(
-    measured: Measured, method: Method, steps: int = 96, seed: int = 0
+    measured: ClusterProfile, method: SyncMethodSpec, steps: int = 96, seed: int = 0
 ) -> StepTimeBreakdown:
     """Simulate a run, and return its mean step time split into compute, communication and stragglers.
 
@@ -269,13 +275,13 @@ def simulate_step_breakdown(
 
 
 def simulate_step_time(
-    measured: Measured, method: Method, steps: int = 96, seed: int = 0
+    measured: ClusterProfile, method: SyncMethodSpec, steps: int = 96, seed: int = 0
 ) -> tuple[float, float]:
     """Simulate a run, and return its mean step time and the bytes that a worker sends per step.
 
     This is cheaper than :func:`simulate_step_breakdown`, which also splits the time by cause.
     """
-    iteration = StepSimulation(measured.cluster, measured.work, method, measured.workers, seed)
+    iteration = StepTimeSimulator(measured.cluster, measured.work, method, measured.workers, seed)
     period = method.topology.period if method.topology is not None else 1
     if period is not None:  # at least three periods, so that two of them are counted
         steps = 3 * period * max(1, -(-steps // (3 * period)))

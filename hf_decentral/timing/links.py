@@ -52,11 +52,11 @@ class CollectiveCosts(NamedTuple):
     latency: Vector  # seconds of an empty collective, on a ring and on a tree, `[G, 2]`
     per_byte: Vector  # seconds for each byte of the parameters, `[G, 2]`
 
-    def duration(self, size: float) -> Vector:
-        """Return the seconds that each collective takes for ``size`` bytes, by the faster of the ring and
+    def estimate_seconds(self, num_bytes: float) -> Vector:
+        """Return the seconds that each collective takes for ``num_bytes`` bytes, by the faster of the ring and
         tree algorithms.
         """
-        fastest: Vector = (self.latency + size * self.per_byte).min(axis=1)
+        fastest: Vector = (self.latency + num_bytes * self.per_byte).min(axis=1)
         return fastest
 
 
@@ -69,7 +69,7 @@ class RoundCosts:
     groups: CollectiveCosts  # transfers by collectives
 
     @cached_property
-    def copies(self) -> float:
+    def mean_copies_sent(self) -> float:
         """The bytes that a worker sends on average, as a multiple of the size of one full message."""
         return float(self.sent.mean())
 
@@ -79,27 +79,27 @@ class RoundCosts:
         counts = np.diff(np.append(self.messages.starts, len(self.messages.senders)))
         return int(max(counts.max(initial=0), min(1, len(self.groups.starts))))
 
-    def arrival_times(self, ready: Vector, payload_bytes: float) -> Vector:
+    def arrival_times(self, ready_times: Vector, payload_bytes: float) -> Vector:
         """Return the time at which each worker has received all its messages of this round, ``[W]`` in
         seconds.
 
-        ``ready`` holds the time at which each worker can start communicating. The result is minus infinity
+        ``ready_times`` holds the time at which each worker can start communicating. The result is minus infinity
         for a worker that receives no message.
         """
-        arrived = np.full_like(ready, -np.inf)
+        arrived = np.full_like(ready_times, -np.inf)
         m, g = self.messages, self.groups
         if len(m.targets):
             # Senders wait for a receiver that is late.
-            begun = np.maximum(ready[m.senders], ready[m.receivers])
+            begun = np.maximum(ready_times[m.senders], ready_times[m.receivers])
             ends = begun + m.latency + payload_bytes * m.per_byte
             arrived[m.targets] = np.maximum.reduceat(ends, m.starts)
         if len(g.starts):
-            ends = np.maximum.reduceat(ready[g.members], g.starts) + g.duration(payload_bytes)
+            ends = np.maximum.reduceat(ready_times[g.members], g.starts) + g.estimate_seconds(payload_bytes)
             arrived[g.members] = np.repeat(ends, g.sizes)
         return arrived
 
 
-class Links:
+class NetworkCostModel:
     """Calculates transfer times between the workers of a cluster.
 
     Args:
@@ -118,7 +118,7 @@ class Links:
             both * 8 / (bits_per_second(rate) or math.inf) for rate in (cluster.link, cluster.inside)
         )
 
-    def pair_seconds(self, i: int, j: int, payload_bytes: float) -> float:
+    def estimate_pair_exchange_seconds(self, i: int, j: int, payload_bytes: float) -> float:
         """Return the seconds in which workers ``i`` and ``j`` exchange their payloads."""
         if self._host[i] == self._host[j]:
             return self._cluster.inside_latency + payload_bytes * self._inside
@@ -150,11 +150,11 @@ class Links:
         )
 
     def _compute_round_costs(
-        self, round: Round, encoded: bool, shards: Mapping[int, ShardAssignment]
+        self, round: Round, compressed: bool, shards: Mapping[int, ShardAssignment]
     ) -> RoundCosts:
         whole = [
             group
-            for group in (() if encoded else round.groups or ())
+            for group in (() if compressed else round.groups or ())
             if len(group) > 2 and group[0] not in shards
         ]
         together = {worker for group in whole for worker in group} | shards.keys()
@@ -167,7 +167,7 @@ class Links:
             for part in pairs.values()
         ]
         return RoundCosts(
-            np.array(count_model_copies_sent(round, encoded, shards)),
+            np.array(count_model_copies_sent(round, compressed, shards)),
             self._build_message_costs(rows),
             _build_collective_costs(collectives),
         )

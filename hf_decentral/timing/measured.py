@@ -17,7 +17,7 @@ import numpy as np
 from hf_decentral.errors import SettingsError, out_of_range
 from hf_decentral.files import read_config, write_json
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.links import Links
+from hf_decentral.timing.links import NetworkCostModel
 from hf_decentral.timing.units import bits_per_second, serialize_rate
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ class MessageTiming:
     repeats: int  # number of measurements
 
     @property
-    def spread(self) -> float:
+    def relative_iqr(self) -> float:
         """The interquartile range of the repeated transfer times, relative to their median."""
         return (self.high - self.low) / self.seconds
 
@@ -72,7 +72,7 @@ def summarize_message_timings(size: int, seconds: Sequence[float]) -> MessageTim
 def fit_link_estimate(timings: Sequence[MessageTiming], host_rates: Sequence[float]) -> LinkEstimate:
     """Fit a rate and a latency to message timings. Uses the lower quartiles, since noise only adds time."""
     latency, per_byte = fit_latency_and_rate([row.bytes for row in timings], [row.low for row in timings])
-    spread = max(row.spread for row in timings[-2:])
+    spread = max(row.relative_iqr for row in timings[-2:])
     return LinkEstimate(8 / per_byte, latency, spread, tuple(host_rates), tuple(timings))
 
 
@@ -129,7 +129,7 @@ def estimate_all_reduce_slowdown(cluster: Cluster, workers: int, timings: Sequen
     Args:
         cluster: the links, with ``collective=1``.
     """
-    groups = Links(cluster, workers).estimate_all_reduce_costs().groups
+    groups = NetworkCostModel(cluster, workers).estimate_all_reduce_costs().groups
     ratios, heavy = [], []
     for row in timings:
         way = int(np.argmin(groups.latency[0] + row.bytes * groups.per_byte[0]))  # ring or tree
@@ -159,7 +159,7 @@ class CompressionCost:
 
 
 @dataclass(frozen=True)
-class Work:
+class ModelWorkload:
     """The model's size, and a worker's time per step for the optimizer, averaging and compression.
 
     The overhead fields hold the measured extra time of real steps over the prediction, per full copy of the
@@ -201,7 +201,7 @@ class Work:
             expected = "no negative length, and at least one parameter"
             raise out_of_range("shapes", self.shapes, expected, "omit it to assume a transformer")
 
-    def scaled(self, factor: float) -> Work:
+    def scaled(self, factor: float) -> ModelWorkload:
         """Return a copy for a model ``factor`` times as large, with its bytes and all times scaled."""
         codings = {name: coding.scaled(factor) for name, coding in self.codings.items()}
         seconds: dict[str, Any] = {name: factor * value for name, value in self._durations_by_field.items()}
@@ -221,12 +221,12 @@ class Work:
 
 
 @dataclass(frozen=True)
-class Measured:
+class ClusterProfile:
     """The planner's input: a cluster's compute times and links and a model's costs, measured or assumed."""
 
     workers: int  # number of workers, `W`
     cluster: Cluster  # compute times of forward and backward, and the links
-    work: Work  # the model's size and the other costs of a step
+    work: ModelWorkload  # the model's size and the other costs of a step
     model: str = ""  # the model's name
     # Relative errors of `"compute"`, `"link"` and `"inside"`, from the quartiles.
     uncertainty: Mapping[str, float] = field(default_factory=dict)
@@ -244,7 +244,7 @@ class Measured:
         """The host of each worker."""
         return tuple(self.cluster.hosts if self.cluster.hosts is not None else range(self.workers))
 
-    def stretched(self, compute: float = 1.0, link: float = 1.0, inside: float = 1.0) -> Measured:
+    def stretched(self, compute: float = 1.0, link: float = 1.0, inside: float = 1.0) -> ClusterProfile:
         """Return the cluster with its compute and transfer times multiplied by the given factors."""
         c = self.cluster
 
@@ -263,17 +263,17 @@ class Measured:
         return replace(self, cluster=longer)
 
 
-def write_cluster_file(path: Path, measured: Measured) -> None:
+def write_cluster_file(path: Path, profile: ClusterProfile) -> None:
     """Write a cluster description as JSON."""
-    write_json(path, serialize_cluster(measured))
+    write_json(path, serialize_cluster(profile))
 
 
-def serialize_cluster(measured: Measured) -> dict[str, Any]:
+def serialize_cluster(profile: ClusterProfile) -> dict[str, Any]:
     """Return the content of a cluster file as a dict, including its version."""
-    return {"version": VERSION, **asdict(measured)}
+    return {"version": VERSION, **asdict(profile)}
 
 
-def read_cluster_file(path: Path) -> Measured:
+def read_cluster_file(path: Path) -> ClusterProfile:
     """Read a cluster file.
 
     Raises:
@@ -286,8 +286,8 @@ def read_cluster_file(path: Path) -> Measured:
     return deserialize_cluster(content, str(path))
 
 
-def deserialize_cluster(content: Any, path: str) -> Measured:
-    """Build a :class:`Measured` from the parsed JSON of a cluster file; ``path`` is only for messages."""
+def deserialize_cluster(content: Any, path: str) -> ClusterProfile:
+    """Build a :class:`ClusterProfile` from the parsed JSON of a cluster file; ``path`` is only for messages."""
     if not isinstance(content, dict) or content.get("version") != VERSION:
         raise _make_invalid_cluster_file_error(path, f"it has no version {VERSION}")
     try:
@@ -302,7 +302,7 @@ def deserialize_cluster(content: Any, path: str) -> Measured:
     return measured
 
 
-def _check_missing_fields(content: dict[str, Any], measured: Measured, path: str) -> None:
+def _check_missing_fields(content: dict[str, Any], profile: ClusterProfile, path: str) -> None:
     """Raise if a cluster file lacks the compute time or link rate, and warn of other missing fields."""
     given = {RENAMED_KEYS.get(name, name) for name in (*content["cluster"], *content["work"])}
     if required := [name for name in _REQUIRED if name not in given]:
@@ -311,7 +311,7 @@ def _check_missing_fields(content: dict[str, Any], measured: Measured, path: str
         )
     assumed = [
         f"{name}={value}"
-        for part in (measured.cluster, measured.work)
+        for part in (profile.cluster, profile.work)
         for name, value in asdict(part).items()
         if name not in given and not isinstance(value, Mapping | tuple)
     ]
@@ -331,8 +331,8 @@ RENAMED_KEYS = {
 
 def _build_cluster_from_json(
     workers: int, cluster: dict[str, Any], work: dict[str, Any], **others: Any
-) -> Measured:
-    """Build a :class:`Measured` from the sections of a parsed cluster file, translating the keys of older
+) -> ClusterProfile:
+    """Build a :class:`ClusterProfile` from the sections of a parsed cluster file, translating the keys of older
     files.
     """
     cluster, work = (
@@ -346,10 +346,10 @@ def _build_cluster_from_json(
         name: CompressionCost(**c) for name, c in work.get("gradient_codings", {}).items()
     }
     work["shapes"] = tuple(tuple(map(index, shape)) for shape in work.get("shapes", ()))
-    return Measured(
+    return ClusterProfile(
         index(workers),
         Cluster(**{**cluster, "slow": slow, "hosts": None if hosts is None else tuple(hosts)}),
-        Work(**{**work, "pieces": pieces, "codings": codings}),
+        ModelWorkload(**{**work, "pieces": pieces, "codings": codings}),
         **others,
     )
 

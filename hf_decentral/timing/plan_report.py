@@ -11,28 +11,28 @@ from hf_decentral.timing import units
 from hf_decentral.timing.units import format_number
 
 if TYPE_CHECKING:
-    from hf_decentral.timing.measured import Measured
-    from hf_decentral.timing.planning import Plan as PlanResult
+    from hf_decentral.timing.measured import ClusterProfile
+    from hf_decentral.timing.planning import PlannerResult as PlanResult
     from hf_decentral.timing.planning import ScalingPoint
     from hf_decentral.timing.predict import Prediction
 
 MAX_ROWS = 5
 
 
-def describe_cluster(measured: Measured) -> str:
+def describe_cluster(profile: ClusterProfile) -> str:
     """Describe the model and the cluster in one line."""
     from hf_decentral.timing.assumed import count_workers_per_host
 
-    sizes, c = count_workers_per_host(measured), measured.cluster
+    sizes, c = count_workers_per_host(profile), profile.cluster
     even = len(set(sizes)) == 1
     parts = [
-        f"{len(sizes)} x {sizes[0]} workers" if even else f"{measured.workers} workers on {len(sizes)} hosts",
+        f"{len(sizes)} x {sizes[0]} workers" if even else f"{profile.workers} workers on {len(sizes)} hosts",
         *([f"{units.format_link_rate(c.link)} between hosts"] if len(sizes) > 1 else []),
         *([f"{units.format_link_rate(c.inside)} inside"] if max(sizes) > 1 else []),
-        f"{format_number(measured.work.parameter_bytes / 1e6)} MB of parameters",
-        f"{format_milliseconds(c.distribution.mean + measured.work.local_seconds)} ms a step alone",
+        f"{format_number(profile.work.parameter_bytes / 1e6)} MB of parameters",
+        f"{format_milliseconds(c.distribution.mean + profile.work.local_seconds)} ms a step alone",
     ]
-    return (f"{measured.model}: " if measured.model else "") + ", ".join(parts)
+    return (f"{profile.model}: " if profile.model else "") + ", ".join(parts)
 
 
 def select_rows_to_print(plan: PlanResult) -> list[Prediction]:
@@ -103,7 +103,7 @@ def format_milliseconds(seconds: float) -> str:
     return format_number(1e3 * seconds)
 
 
-def plot_scaling(measured: Measured, points: Sequence[ScalingPoint], path: Path) -> None:
+def plot_scaling(profile: ClusterProfile, points: Sequence[ScalingPoint], path: Path) -> None:
     """Plot step time and efficiency against the number of workers, one curve per configuration.
 
     Raises:
@@ -133,5 +133,5 @@ def plot_scaling(measured: Measured, points: Sequence[ScalingPoint], path: Path)
     left.yaxis.set_major_formatter("{x:,.0f}")
     left.yaxis.set_minor_formatter("{x:,.0f}")
     pictures.label_line_ends(right, right.lines, 8)
-    figure.suptitle(describe_cluster(measured), fontsize=9)
+    figure.suptitle(describe_cluster(profile), fontsize=9)
     pictures.save(figure, path)

@@ -13,7 +13,7 @@ from hf_decentral import files
 from hf_decentral.codecs.formats import GRADIENT_ONLY
 from hf_decentral.config.flag_values import (
     check_averaging,
-    check_name,
+    check_known_name,
     check_topologies,
     parse_list,
     parse_worker_values,
@@ -24,7 +24,7 @@ from hf_decentral.timing import units
 from hf_decentral.timing.units import DTYPES, MODELS
 
 if TYPE_CHECKING:
-    from hf_decentral.timing.measured import Measured
+    from hf_decentral.timing.measured import ClusterProfile
 
 _MAX_MEMORY_BANDWIDTH = 8e12  # bytes/s; bounds the step time, as a step reads every parameter
 _cluster_option = partial(option, rich_help_panel="The cluster, if it was not calibrated")
@@ -75,8 +75,8 @@ class PlanSettings:
         Raises:
             SettingsError: a flag is invalid; the message names it.
         """
-        check_name("model", self.model and self.model.strip().lower(), MODELS)
-        check_name("dtype", self.dtype, DTYPES)
+        check_known_name("model", self.model and self.model.strip().lower(), MODELS)
+        check_known_name("dtype", self.dtype, DTYPES)
         for method in self.parse_list_flag("averaging") or ():
             if method not in GRADIENT_ONLY:
                 check_averaging(method)
@@ -101,13 +101,13 @@ class PlanSettings:
         for path in filter(None, (self.json, self.png, self.write)):
             files.check_writable(path)
 
-    def load_cluster(self) -> tuple[Measured, list[str]]:
+    def load_cluster(self) -> tuple[ClusterProfile, list[str]]:
         """Return the cluster from ``--cluster`` and the other flags, with notes on what was assumed.
 
         Raises:
             SettingsError: the cluster file or a value is invalid, or a required flag is missing.
         """
-        from hf_decentral.timing.assumed import Figures, assume_cluster, override_figures
+        from hf_decentral.timing.assumed import NominalClusterSpec, assume_cluster, override_measurements
         from hf_decentral.timing.candidates import get_parameter_dtype
         from hf_decentral.timing.measured import read_cluster_file
 
@@ -115,7 +115,7 @@ class PlanSettings:
         size = self._count_parameter_bytes(
             "float32" if known is None else str(get_parameter_dtype(known)).removeprefix("torch.")
         )
-        figures = Figures(
+        figures = NominalClusterSpec(
             parameter_bytes=size,
             hosts=self.hosts,
             workers_per_host=self.workers_per_host,
@@ -132,7 +132,7 @@ class PlanSettings:
             dtype=self.dtype,
         )
         if known is not None:
-            return override_figures(known, figures, "--model" if self.model else "--params")
+            return override_measurements(known, figures, "--model" if self.model else "--params")
         note = "nothing was measured; `hf-decentral calibrate` narrows the uncertainty"
         return assume_cluster(figures, self.model or f"{self.params} parameters"), [note]
 

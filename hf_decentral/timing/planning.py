@@ -23,8 +23,8 @@ from hf_decentral.timing.assumed import (
     count_workers_per_host,
     resize_cluster,
 )
-from hf_decentral.timing.candidates import Candidate, list_candidates
-from hf_decentral.timing.measured import Measured
+from hf_decentral.timing.candidates import CandidateConfig, list_candidates
+from hf_decentral.timing.measured import ClusterProfile
 from hf_decentral.timing.predict import (
     Prediction,
     predict_candidates,
@@ -96,7 +96,7 @@ def format_launch_flags(prediction: Prediction) -> str:
 
 
 @dataclass(frozen=True)
-class Plan:
+class PlannerResult:
     """The predictions for all compared configurations, with the recommendation.
 
     Attributes:
@@ -114,7 +114,7 @@ class Plan:
 
 
 def plan(
-    measured: Measured,
+    measured: ClusterProfile,
     *,
     topologies: Sequence[str] | None = None,
     averagings: Sequence[str] | None = None,
@@ -122,7 +122,7 @@ def plan(
     global_batch: float | None = None,
     price: float | None = None,
     prices: Mapping[str, float] | None = None,
-) -> Plan:
+) -> PlannerResult:
     """Predict when All-Reduce and decentralized configurations reach the same loss, and recommend one.
 
     Args:
@@ -150,7 +150,7 @@ def plan(
         measured, compared, steps=steps, global_batch=global_batch, price=price, prices=own
     )
     bounds = _make_step_time_range_estimator(measured, compared)
-    return Plan(
+    return PlannerResult(
         sorted(rows, key=lambda row: row.same_loss_seconds),
         _make_recommendation(measured, rows, bounds),
         left_out,
@@ -159,7 +159,7 @@ def plan(
 
 
 def choose(
-    measured: Measured,
+    measured: ClusterProfile,
     *,
     topologies: Sequence[str] | None = None,
     averagings: Sequence[str] | None = None,
@@ -220,18 +220,23 @@ def _format_step_time(prediction: Prediction) -> str:
 _BoundsLookup = Callable[[int], list[float]]
 
 
-def _make_step_time_range_estimator(measured: Measured, candidates: Sequence[Candidate]) -> _BoundsLookup:
+def _make_step_time_range_estimator(
+    profile: ClusterProfile, candidates: Sequence[CandidateConfig]
+) -> _BoundsLookup:
     """Return a cached function that maps a candidate's index to its step times under measurement error.
 
     The function gives four step times, one for each combination of fastest or slowest compute with fastest or
     slowest transfers.
     """
-    clusters = [shift_by_uncertainty(measured, compute, wire) for compute in (-1, 1) for wire in (-1, 1)]
+    clusters = [shift_by_uncertainty(profile, compute, wire) for compute in (-1, 1) for wire in (-1, 1)]
     return cache(lambda index: [predict_step_time(cluster, candidates[index]) for cluster in clusters])
 
 
 def _find_gossip_break_even(
-    measured: Measured, rows: Sequence[Prediction], bounds: _BoundsLookup, prices: Mapping[str, float]
+    profile: ClusterProfile,
+    predictions: Sequence[Prediction],
+    get_time_range: _BoundsLookup,
+    step_ratios: Mapping[str, float],
 ) -> float | None:
     """Return the largest ratio of gossip's steps to All-Reduce's (for equal loss) at which gossip still wins.
 
@@ -239,40 +244,45 @@ def _find_gossip_break_even(
     """
 
     def keeps_all_reduce(percent: int) -> bool:
-        tried = {**prices, GOSSIP: percent / 100}
+        tried = {**step_ratios, GOSSIP: percent / 100}
         adjusted = [
-            replace(row, steps_to_same_loss=get_step_ratio(row.topology, row.codec, tried)) for row in rows
+            replace(row, steps_to_same_loss=get_step_ratio(row.topology, row.codec, tried))
+            for row in predictions
         ]
-        return _make_recommendation(measured, adjusted, bounds).topology == ALLREDUCE
+        return _make_recommendation(profile, adjusted, get_time_range).topology == ALLREDUCE
 
-    percents = range(100, math.ceil(100 * rows[0].step_seconds / min(row.step_seconds for row in rows)) + 1)
+    percents = range(
+        100, math.ceil(100 * predictions[0].step_seconds / min(row.step_seconds for row in predictions)) + 1
+    )
     first = bisect_left(percents, True, key=keeps_all_reduce)
     return percents[first - 1] / 100 if 0 < first < len(percents) else None
 
 
 def _make_recommendation(
-    measured: Measured, rows: Sequence[Prediction], bounds: _BoundsLookup
+    profile: ClusterProfile, predictions: Sequence[Prediction], get_time_range: _BoundsLookup
 ) -> Recommendation:
     """Choose between plain All-Reduce, quantized All-Reduce and gossip, and explain the choice.
 
     An alternative to plain All-Reduce must be faster even at the worst end of the measurements' uncertainty.
     """
-    baseline, *others = rows
-    if measured.workers == 1:
+    baseline, *others = predictions
+    if profile.workers == 1:
         return _build_recommendation_from_prediction(
             baseline, "one worker has nobody to average with: train without this package"
         )
     reason, passed_over = _explain_why_all_reduce_wins(others), ""
-    reduced = [row for row in rows if row.topology == ALLREDUCE]
+    reduced = [row for row in predictions if row.topology == ALLREDUCE]
     chain = [
-        pick_best_prediction(rows),
+        pick_best_prediction(predictions),
         pick_best_prediction(reduced),
     ]  # each must beat the next one, whatever the uncertainty
     if chain[-1].codec in GRADIENT_ONLY:
         chain.append(pick_best_prediction([row for row in reduced if row.codec not in GRADIENT_ONLY]))
     for row, kept in pairwise(dict.fromkeys((*chain, baseline))):
         ratio, speedup = row.steps_to_same_loss / kept.steps_to_same_loss, row.speedup_over_allreduce
-        times = zip(bounds(rows.index(kept)), bounds(rows.index(row)), strict=True)
+        times = zip(
+            get_time_range(predictions.index(kept)), get_time_range(predictions.index(row)), strict=True
+        )
         worst = min(before / after for before, after in times) / ratio
         if worst >= 1:
             more = "" if ratio == 1 else f", and {row.steps_to_same_loss:.3g} times as many steps"
@@ -334,35 +344,35 @@ class ScalingPoint(NamedTuple):
 
 
 def predict_scaling(
-    measured: Measured,
+    profile: ClusterProfile,
     topologies: Sequence[str] | None = None,
     averagings: Sequence[str] | None = None,
-    most: int = MAX_WORKERS,
+    max_hosts: int = MAX_WORKERS,
 ) -> list[ScalingPoint]:
     """Predict step times on 1, 2, 4, ... hosts, each with as many workers as the first measured host.
 
     Links and compute times stay the same, as on a network without oversubscription.
 
     Args:
-        measured: the cluster.
+        profile: the cluster.
         topologies: those to compare with All-Reduce, at the sizes they support; None:
             :data:`SCALING_TOPOLOGIES` and two quantized All-Reduces.
         averagings: the averaging methods; None: plain.
-        most: the maximum number of workers.
+        max_hosts: the maximum number of workers.
 
     Raises:
         SettingsError: a name that does not exist, or an unknown rate between hosts.
     """
-    sizes = count_workers_per_host(measured)
-    if len(sizes) == 1 and bits_per_second(measured.cluster.link) is None:
+    sizes = count_workers_per_host(profile)
+    if len(sizes) == 1 and bits_per_second(profile.cluster.link) is None:
         raise missing_flag_error("--link with a rate", "for step times on more than one host")
-    alone = measured.cluster.distribution.mean + measured.work.local_seconds
+    alone = profile.cluster.distribution.mean + profile.work.local_seconds
     points, hosts = [], 1
-    while hosts * sizes[0] <= most:
-        grown = resize_cluster(measured, hosts, sizes[0])
+    while hosts * sizes[0] <= max_hosts:
+        grown = resize_cluster(profile, hosts, sizes[0])
         compared, _ = list_candidates(grown, topologies or SCALING_TOPOLOGIES, averagings or (PLAIN,))
         if topologies is averagings is None and hosts > 1:
-            compared[1:1] = [Candidate(ALLREDUCE, name) for name in _SCALING_FORMATS]
+            compared[1:1] = [CandidateConfig(ALLREDUCE, name) for name in _SCALING_FORMATS]
         for candidate in compared if grown.workers > 1 else ():
             step = predict_step_time(grown, candidate)
             points.append(
@@ -400,13 +410,13 @@ main_process_port: 0          # any free port"""
 _DEFAULT_PRECISION_LINE = "mixed_precision: 'no'         # or 'bf16', 'fp16': as your script needs"
 
 
-def format_launch_command(measured: Measured, file: Path) -> str:
+def format_launch_command(profile: ClusterProfile, file: Path) -> str:
     """Return the ``accelerate launch`` command for the config file ``file``, with a note on any placeholders
     in it.
     """
     command, hosts = (
         f"accelerate launch --config_file {shlex.quote(str(file))}",
-        len(count_workers_per_host(measured)),
+        len(count_workers_per_host(profile)),
     )
     if hosts == 1:
         return f"{command} train.py  # your script"
@@ -416,31 +426,37 @@ def format_launch_command(measured: Measured, file: Path) -> str:
     )
 
 
-def format_launch_file(measured: Measured, advice: Recommendation) -> str:
+def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) -> str:
     """Return the text of an ``accelerate launch`` config file for the recommended configuration.
 
     Raises:
         SettingsError: hosts have unequal numbers of workers.
     """
-    sizes = count_workers_per_host(measured)
+    sizes = count_workers_per_host(profile)
     check_equal_host_sizes(sizes)
-    several, known = len(sizes) > 1, measured.about.get("mixed_precision")
-    settings = {"topology": f"'{advice.topology}'" if "(" in advice.topology else advice.topology}
-    if advice.codec != PLAIN:
-        settings["averaging"] = f"'{advice.codec}'" if "(" in advice.codec else advice.codec
+    several, known = len(sizes) > 1, profile.about.get("mixed_precision")
+    settings = {
+        "topology": f"'{recommendation.topology}'"
+        if "(" in recommendation.topology
+        else recommendation.topology
+    }
+    if recommendation.codec != PLAIN:
+        settings["averaging"] = (
+            f"'{recommendation.codec}'" if "(" in recommendation.codec else recommendation.codec
+        )
     each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
     if several:
         settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"
     text = _LAUNCH_TEMPLATE.format(
         machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
-        advice=format_method_name(advice),
+        advice=format_method_name(recommendation),
         why="\n".join(
-            wrap(advice.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
+            wrap(recommendation.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
         ),
         # The launcher's name for one process per worker, on CPUs too.
-        distributed="MULTI_GPU" if measured.workers > 1 else "NO",
+        distributed="MULTI_GPU" if profile.workers > 1 else "NO",
         hosts=len(sizes),
-        workers=measured.workers,
+        workers=profile.workers,
         address=_MULTI_HOST_LINES if several else _SINGLE_HOST_LINES,
         precision=f"mixed_precision: '{known}'" if known else _DEFAULT_PRECISION_LINE,
     )

@@ -16,22 +16,22 @@ from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.engine.bucket import MAX_BUCKETS
 from hf_decentral.timing.assumed import count_workers_per_host
 from hf_decentral.timing.candidates import (
-    Candidate,
+    CandidateConfig,
     estimate_averaging_cost,
     estimate_quantizer_cost,
     get_parameter_dtype,
-    measure_payload,
+    measure_averaging_payload,
 )
 from hf_decentral.timing.codec_costs import BUCKET_BYTES
 from hf_decentral.timing.iteration import (
     DDP_BUCKET,
     MIB,
-    Method,
     StepTimeBreakdown,
+    SyncMethodSpec,
     simulate_step_breakdown,
     simulate_step_time,
 )
-from hf_decentral.timing.measured import CompressionCost, Measured
+from hf_decentral.timing.measured import ClusterProfile, CompressionCost
 from hf_decentral.timing.prices import get_step_ratio
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
@@ -96,8 +96,8 @@ class Prediction(StepTimeBreakdown):
 
 
 def predict_candidates(
-    measured: Measured,
-    candidates: Sequence[Candidate],
+    profile: ClusterProfile,
+    candidates: Sequence[CandidateConfig],
     *,
     interval: bool = True,
     steps: int | None = None,
@@ -116,15 +116,15 @@ def predict_candidates(
         prices: the user's ratios of each configuration's steps to All-Reduce's, for equal loss.
     """
     rows: list[Prediction] = []
-    bounds = [shift_by_uncertainty(measured, sign, sign) for sign in (-1, 1) if interval]
+    bounds = [shift_by_uncertainty(profile, sign, sign) for sign in (-1, 1) if interval]
     for candidate in candidates:
-        method, scaled = build_sync_method(measured, candidate), _scale_to_sent_bytes(measured, candidate)
-        times = simulate_step_breakdown(scaled, method, _choose_steps_to_simulate(measured))
+        method, scaled = build_sync_method(profile, candidate), _scale_to_sent_bytes(profile, candidate)
+        times = simulate_step_breakdown(scaled, method, _choose_steps_to_simulate(profile))
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
         step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
         hours = None if steps is None else steps * step / 3600
         ratio = get_step_ratio(candidate.topology, candidate.averaging, prices)
-        mixes, problem = _assess_mixing_rate(measured, candidate)
+        mixes, problem = _assess_mixing_rate(profile, candidate)
         row = Prediction(
             **vars(times),
             topology=candidate.topology,
@@ -134,7 +134,7 @@ def predict_candidates(
             speedup_over_allreduce=(rows[0].step_seconds if rows else step) / (ratio * step),
             throughput=(global_batch or 1) / step,
             hours=hours,
-            cost=None if hours is None or price is None else hours * price * measured.workers,
+            cost=None if hours is None or price is None else hours * price * profile.workers,
             rounds_to_consensus=mixes.rounds,
             spectral_gap=mixes.gap,
             mark=problem,
@@ -146,89 +146,99 @@ def predict_candidates(
     return rows
 
 
-def _assess_mixing_rate(measured: Measured, candidate: Candidate) -> tuple[MixingRate, str]:
+def _assess_mixing_rate(profile: ClusterProfile, candidate: CandidateConfig) -> tuple[MixingRate, str]:
     """Return how fast a configuration brings the workers' parameters together, and a warning if that is too
     slow.
     """
     if candidate.rounds is None:  # All-Reduce keeps the workers identical
         return MixingRate(0, 1.0), ""
     plain = candidate.averaging == PLAIN
-    left = 0.0 if plain else measure_payload(candidate.averaging, get_parameter_dtype(measured)).remaining
-    return compute_mixing_rate(candidate.rounds, measured.hosts), explain_poor_mixing(
-        candidate.rounds, measured.hosts, left
+    left = (
+        0.0
+        if plain
+        else measure_averaging_payload(candidate.averaging, get_parameter_dtype(profile)).remaining
+    )
+    return compute_mixing_rate(candidate.rounds, profile.hosts), explain_poor_mixing(
+        candidate.rounds, profile.hosts, left
     )
 
 
-def predict_step_time(measured: Measured, candidate: Candidate) -> float:
+def predict_step_time(profile: ClusterProfile, candidate: CandidateConfig) -> float:
     """Return a candidate's predicted step time in seconds."""
     return simulate_step_time(
-        _scale_to_sent_bytes(measured, candidate),
-        build_sync_method(measured, candidate),
-        _choose_steps_to_simulate(measured),
+        _scale_to_sent_bytes(profile, candidate),
+        build_sync_method(profile, candidate),
+        _choose_steps_to_simulate(profile),
     )[0]
 
 
-def shift_by_uncertainty(measured: Measured, compute: float, wire: float) -> Measured:
+def shift_by_uncertainty(
+    profile: ClusterProfile, compute_shift: float, network_shift: float
+) -> ClusterProfile:
     """Return a best-case or worst-case cluster: compute and transfer times moved by their measurement
     uncertainty.
 
     Args:
-        measured: the cluster.
-        compute: 1 for the longest compute times, -1 for the shortest, 0 for those measured.
-        wire: 1 for the longest transfer times, -1 for the shortest, 0 for those measured.
+        profile: the cluster.
+        compute_shift: 1 for the longest compute times, -1 for the shortest, 0 for those measured.
+        network_shift: 1 for the longest transfer times, -1 for the shortest, 0 for those measured.
     """
-    signs = {"compute": compute, "link": wire, "inside": wire}
-    uncertainty = measured.uncertainty
-    return measured.stretched(
+    signs = {"compute": compute_shift, "link": network_shift, "inside": network_shift}
+    uncertainty = profile.uncertainty
+    return profile.stretched(
         **{name: (1 + uncertainty.get(name, 0.0)) ** sign for name, sign in signs.items()}
     )
 
 
-def _choose_steps_to_simulate(measured: Measured) -> int:
+def _choose_steps_to_simulate(profile: ClusterProfile) -> int:
     """Return how many steps to simulate for a prediction: the more workers, the fewer steps."""
-    return next((steps for workers, steps in _STEPS_BY_WORKERS if measured.workers <= workers), _MIN_STEPS)
+    return next((steps for workers, steps in _STEPS_BY_WORKERS if profile.workers <= workers), _MIN_STEPS)
 
 
-def build_sync_method(measured: Measured, candidate: Candidate) -> Method:
+def build_sync_method(profile: ClusterProfile, candidate: CandidateConfig) -> SyncMethodSpec:
     """Convert a candidate configuration into the step simulator's input: topology, compression cost and
     bucket size.
     """
     if candidate.rounds is None and candidate.averaging in QUANTIZED:
-        return _build_quantized_all_reduce_method(measured, candidate.averaging)
+        return _build_quantized_all_reduce_method(profile, candidate.averaging)
     plain = candidate.averaging == PLAIN
-    cost = None if plain else estimate_averaging_cost(measured, candidate.averaging)
+    cost = None if plain else estimate_averaging_cost(profile, candidate.averaging)
     if candidate.rounds is None:
-        return _build_ddp_method(measured) if cost is None else Method(coding=cost, bucket_bytes=BUCKET_BYTES)
-    size = max(BUCKET_BYTES, measured.work.parameter_bytes / MAX_BUCKETS)
-    return Method(candidate.rounds, cost, size, candidate.order, candidate.late_by)
+        return (
+            _build_ddp_method(profile)
+            if cost is None
+            else SyncMethodSpec(coding=cost, bucket_bytes=BUCKET_BYTES)
+        )
+    size = max(BUCKET_BYTES, profile.work.parameter_bytes / MAX_BUCKETS)
+    return SyncMethodSpec(candidate.rounds, cost, size, candidate.order, candidate.late_by)
 
 
-def _build_quantized_all_reduce_method(measured: Measured, fmt: str) -> Method:
+def _build_quantized_all_reduce_method(profile: ClusterProfile, fmt: str) -> SyncMethodSpec:
     """Describe a quantized All-Reduce for the step simulation.
 
     If all hosts have equally many workers, the workers of a host share the work of encoding.
     """
-    once, sizes = estimate_quantizer_cost(measured, fmt), count_workers_per_host(measured)
+    once, sizes = estimate_quantizer_cost(profile, fmt), count_workers_per_host(profile)
     inside = sizes[0] if len(set(sizes)) == 1 else 1
     # A worker decodes all sums, and the other hosts' gradients for its own shard.
-    decoded = 1 + 1 / inside - 1 / measured.workers
+    decoded = 1 + 1 / inside - 1 / profile.workers
     cost = CompressionCost(once.payload, once.before_seconds / inside, decoded * once.after_seconds)
-    width = get_parameter_dtype(measured).itemsize
-    chunk_bytes = width * choose_chunk_size(round(measured.work.parameter_bytes / width))
-    return Method(coding=cost, bucket_bytes=chunk_bytes, owned=True)
+    width = get_parameter_dtype(profile).itemsize
+    chunk_bytes = width * choose_chunk_size(round(profile.work.parameter_bytes / width))
+    return SyncMethodSpec(coding=cost, bucket_bytes=chunk_bytes, owned=True)
 
 
-def _build_ddp_method(measured: Measured) -> Method:
+def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:
     """Describe plain DDP for the step simulation, with 1 MiB buckets if those are faster than the default."""
-    even = replace(measured.cluster, compute=f"{measured.cluster.distribution.mean:.12g}", correlation=0.0)
-    methods = Method(), Method(bucket_bytes=MIB)
+    even = replace(profile.cluster, compute=f"{profile.cluster.distribution.mean:.12g}", correlation=0.0)
+    methods = SyncMethodSpec(), SyncMethodSpec(bucket_bytes=MIB)
     usual, small = (
-        simulate_step_time(replace(measured, cluster=even), simulated, 3)[0] for simulated in methods
+        simulate_step_time(replace(profile, cluster=even), simulated, 3)[0] for simulated in methods
     )
     return methods[usual > _MIN_BUCKET_GAIN * small]
 
 
-def _scale_to_sent_bytes(measured: Measured, candidate: Candidate) -> Measured:
+def _scale_to_sent_bytes(profile: ClusterProfile, candidate: CandidateConfig) -> ClusterProfile:
     """Return the cluster description with the model's size replaced by the bytes that a configuration sends.
 
     Some methods send more than the model's size, because they send extra vectors or use a wider dtype.
@@ -237,17 +247,17 @@ def _scale_to_sent_bytes(measured: Measured, candidate: Candidate) -> Measured:
         share = (
             1.0
             if candidate.rounds is None
-            else get_upcast_traffic_factor(candidate.rounds, get_parameter_dtype(measured))
+            else get_upcast_traffic_factor(candidate.rounds, get_parameter_dtype(profile))
         )
-    elif candidate.rounds is not None and estimate_averaging_cost(measured, candidate.averaging) is None:
-        share = measure_payload(candidate.averaging, get_parameter_dtype(measured)).share
+    elif candidate.rounds is not None and estimate_averaging_cost(profile, candidate.averaging) is None:
+        share = measure_averaging_payload(candidate.averaging, get_parameter_dtype(profile)).share
     else:
-        return measured
-    work = measured.work
+        return profile
+    work = profile.work
     longer = replace(
         work, parameter_bytes=share * work.parameter_bytes, combine_seconds=share * work.combine_seconds
     )
-    return replace(measured, work=longer)
+    return replace(profile, work=longer)
 
 
 def get_upcast_traffic_factor(topology: Topology, dtype: torch.dtype) -> float:

@@ -19,7 +19,7 @@ from hf_decentral.codecs.formats import (
     GRADIENT_ONLY,
     PLAIN,
     QUANTIZED,
-    StepRatio,
+    StepsToLossRatio,
     check_gossip_supports,
 )
 from hf_decentral.config.strategy import ALLREDUCE
@@ -31,25 +31,25 @@ MEASURED_ON = "2,000 steps of a 1 M GPT-2"
 """The runs behind :data:`STEP_RATIOS`; other models and run lengths have other ratios."""
 
 
-STEP_RATIOS: Mapping[str, StepRatio] = {
+STEP_RATIOS: Mapping[str, StepsToLossRatio] = {
     ALLREDUCE: FORMATS[PLAIN].step_ratio,
     **{f"{ALLREDUCE}+{name}": FORMATS[name].step_ratio for name in QUANTIZED},
-    GOSSIP: StepRatio(
+    GOSSIP: StepsToLossRatio(
         1.3, "1.25 to 1.4", "`complete` and `aer` 3.3 to 4.0 % above All-Reduce's loss, 3 seeds"
     ),
-    "every": StepRatio(1.4, "1.35 to 1.5", "`every(4, …)` another 1.3 % above, 500 steps, 3 seeds"),
+    "every": StepsToLossRatio(1.4, "1.35 to 1.5", "`every(4, …)` another 1.3 % above, 500 steps, 3 seeds"),
 }
 """The default ratios, from a GPT-2 with 1.06 M parameters on 4 workers, over 2,000 steps of 512 tokens.
 Halving the steps raised All-Reduce's loss by 9 %, so ``p`` % more loss counts as a ratio of ``2^(p / 9)``."""
 
 
-def get_step_ratio(topology: str, averaging: str, prices: Mapping[str, float] | None = None) -> float:
+def get_step_ratio(topology: str, averaging: str, step_ratios: Mapping[str, float] | None = None) -> float:
     """Return the steps that a configuration needs to reach All-Reduce's loss, relative to All-Reduce.
 
     Args:
         topology: the topology's name, or ``"allreduce"``.
         averaging: the averaging method.
-        prices: the user's validated ratios, which override :data:`STEP_RATIOS`. In both, the most specific
+        step_ratios: the user's validated ratios, which override :data:`STEP_RATIOS`. In both, the most specific
             name wins: ``"aer+int4"``, ``"aer"``, ``"gossip+int4"``, ``"gossip"``.
     """
     if (topology, averaging) == (ALLREDUCE, PLAIN):
@@ -57,17 +57,17 @@ def get_step_ratio(topology: str, averaging: str, prices: Mapping[str, float] | 
     kinds = topology, topology.partition("(")[0], ALLREDUCE if topology == ALLREDUCE else GOSSIP
     names = [_strip_whitespace(name) for kind in kinds for name in (f"{kind}+{averaging}", kind)]
     defaults = {name: ratio.steps for name, ratio in STEP_RATIOS.items()}
-    return next(table[name] for table in (prices or {}, defaults) for name in names if name in table)
+    return next(table[name] for table in (step_ratios or {}, defaults) for name in names if name in table)
 
 
-def validate_step_ratios(prices: Mapping[str, Any]) -> dict[str, float]:
+def validate_step_ratios(step_ratios: Mapping[str, Any]) -> dict[str, float]:
     """Check the user's ratios of steps needed (relative to All-Reduce), and return them with whitespace
     removed from the configuration names.
 
     Raises:
         SettingsError: an unknown topology or averaging method, or a ratio that is not a positive number.
     """
-    for name, steps in prices.items():
+    for name, steps in step_ratios.items():
         kind, plus, averaging = str(name).partition("+")
         if "(" in kind:
             with suppress(TopologyError):  # only the syntax can be checked: the number of workers is unknown
@@ -80,7 +80,7 @@ def validate_step_ratios(prices: Mapping[str, Any]) -> dict[str, float]:
         if isinstance(steps, bool) or not isinstance(steps, int | float) or not 0 < steps < math.inf:
             advice = "1.3 means 30 % more steps to reach All-Reduce's loss"
             raise out_of_range(f"the step ratio of {name}", steps, "a factor above 0", advice)
-    return {_strip_whitespace(name): float(steps) for name, steps in prices.items()}
+    return {_strip_whitespace(name): float(steps) for name, steps in step_ratios.items()}
 
 
 def read_step_ratios(path: Path) -> dict[str, float]:

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from hf_decentral.errors import out_of_range
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.links import Links
+from hf_decentral.timing.links import NetworkCostModel
 from hf_decentral.timing.measured import (
     LinkEstimate,
     LinkProbeResult,
@@ -29,7 +29,7 @@ from hf_decentral.timing.measured import (
     summarize_message_timings,
 )
 from hf_decentral.topology.base import group_by_host
-from hf_decentral.transport.lost import StatusNotes, describe_cause, is_connection_error
+from hf_decentral.transport.lost import WorkerStatusStore, describe_cause, is_connection_error
 from hf_decentral.transport.processes import get_backend, get_comm_device
 from hf_decentral.transport.stopwatch import read_clock
 
@@ -154,17 +154,17 @@ class TransferTimer:
         self._began = time.perf_counter()
         self.elapsed = 0.0
 
-    def time_transfer(self, action: Callable[[], bool], repeats: int, together: bool = False) -> Times:
+    def time_transfer(self, action: Callable[[], bool], repeats: int, use_barrier: bool = False) -> Times:
         """Time the transfer ``action`` on all workers, and return the seconds as ``[workers, repeats]``.
         Collective.
 
         Args:
             action: does the transfer, and returns whether this worker's time is meaningful.
-            together: whether to wait at a barrier before each repeat.
+            use_barrier: whether to wait at a barrier before each repeat.
         """
         own = torch.zeros(repeats + 1, dtype=torch.float64)
         for k in range(repeats):
-            if together:
+            if use_barrier:
                 self.barrier()
             began = read_clock(self.device)
             counts = action()
@@ -367,15 +367,15 @@ class LinkProbe:
         """
         repeats = int(min(max(seconds / timing.seconds, 1), _TARGET_REPEATS))
         times = self._timer.time_transfer(
-            partial(self._timer.exchange, pattern, timing.bytes), repeats, together=True
+            partial(self._timer.exchange, pattern, timing.bytes), repeats, use_barrier=True
         )
         self._progress(label)
         return float(np.median(times.max(axis=0)))
 
     def _time_all_reduces(self, links: Cluster, seconds: float) -> tuple[MessageTiming, ...]:
         """Time all-reduces of three sizes, as large as the time budget allows."""
-        took = Links(links, len(self._hosts)).estimate_all_reduce_costs().groups
-        fits = MIN_RATE_BYTES * seconds / float(took.duration(MIN_RATE_BYTES)[0]) / _TARGET_REPEATS
+        took = NetworkCostModel(links, len(self._hosts)).estimate_all_reduce_costs().groups
+        fits = MIN_RATE_BYTES * seconds / float(took.estimate_seconds(MIN_RATE_BYTES)[0]) / _TARGET_REPEATS
         largest = self._clamp_message_size(fits / 2)
         ascending = [largest // 16, largest // 4, largest]
         return tuple(self._time_message_sizes([self._timer.all_reduce], ascending, seconds, "all-reduce")[0])
@@ -395,12 +395,12 @@ class LinkProbe:
         )
 
 
-def choose_message_sizes(largest: int) -> list[int]:
-    """Return the ascending message sizes at which a link is timed, up to ``largest`` bytes.
+def choose_message_sizes(max_bytes: int) -> list[int]:
+    """Return the ascending message sizes at which a link is timed, up to ``max_bytes`` bytes.
 
     Each of the last four is twice the one before; the link's rate is fitted to them.
     """
-    last = [largest // 8, largest // 4, largest // 2, largest]
+    last = [max_bytes // 8, max_bytes // 4, max_bytes // 2, max_bytes]
     first = [_SMALLEST_BYTES * 4**k for k in range(_SIZES)]
     return [size for size in first if size < last[0] / 2] + last
 
@@ -442,4 +442,6 @@ def translate_connection_errors() -> Iterator[None]:
             raise
         me = dist.get_rank()
         others = [worker for worker in range(dist.get_world_size()) if worker != me]
-        raise StatusNotes(me, "probe").explain(others, -1, describe_cause(error)) from error
+        raise WorkerStatusStore(me, "probe").make_peer_lost_error(
+            others, -1, describe_cause(error)
+        ) from error

@@ -42,12 +42,12 @@ class DeviceTimer:
         event.record(self._module.current_stream(self._device))
         return event
 
-    def elapsed_seconds(self, first: Timestamp, second: Timestamp) -> float:
+    def elapsed_seconds(self, start: Timestamp, end: Timestamp) -> float:
         """Return the seconds between two timestamps, waiting until the device has reached both."""
         if self._module is None:
-            return float(second - first)
-        second.synchronize()
-        return float(first.elapsed_time(second)) / 1e3
+            return float(end - start)
+        end.synchronize()
+        return float(start.elapsed_time(end)) / 1e3
 
     def has_completed(self, timestamp: Timestamp) -> bool:
         """Return whether the device has reached a timestamp, without waiting."""
@@ -58,7 +58,7 @@ MAX_RECORDS = 1000
 """How many of the latest steps are kept."""
 
 
-class StepRecord(NamedTuple):
+class StepPhaseTimes(NamedTuple):
     """The times at which the phases of one training step ended, in seconds since the previous step's end."""
 
     compute_seconds: float  # when the optimizer began: data, forward and backward, of all micro-batches
@@ -69,7 +69,7 @@ class StepRecord(NamedTuple):
 
 
 @dataclass(frozen=True)
-class StepSummary:
+class StepTimeSummary:
     """One worker's compute and optimizer times over several steps, in a form that can be sent to other
     workers.
     """
@@ -93,7 +93,7 @@ class _PendingStepTimestamps(NamedTuple):
     ended: Timestamp
 
 
-class StepTimer:
+class StepPhaseTimer:
     """Records the forward, backward and optimizer times of training steps through hooks, until
     :meth:`remove`.
 
@@ -113,7 +113,7 @@ class StepTimer:
         for p, size in zip(params, self._bytes, strict=True):
             self._bytes_by_dtype[p.dtype] += size
         self._timer = DeviceTimer(params[0].device if params else torch.device("cpu"))
-        self._records: deque[StepRecord] = deque(maxlen=MAX_RECORDS)
+        self._records: deque[StepPhaseTimes] = deque(maxlen=MAX_RECORDS)
         self._unread: deque[_PendingStepTimestamps] = deque()
         self._ready: list[Timestamp | None] = [None] * len(params)
         self._started: Timestamp | None = None
@@ -137,7 +137,7 @@ class StepTimer:
             self._hooks.append(model.register_forward_hook(ModelHook(self._record_forward_end)))
 
     @property
-    def records(self) -> list[StepRecord]:
+    def records(self) -> list[StepPhaseTimes]:
         """The recorded steps, oldest first. Reading this waits for the GPU."""
         while self._unread:
             self._store_step_record(self._unread.popleft())
@@ -155,9 +155,9 @@ class StepTimer:
             hook.remove()
         self._hooks = []
 
-    def summarize(self) -> StepSummary:
+    def summarize(self) -> StepTimeSummary:
         """Return the compute, optimizer and gradient-ready times of the recorded steps as a
-        :class:`StepSummary`.
+        :class:`StepTimeSummary`.
         """
         dtype = max(
             self._bytes_by_dtype, key=lambda dtype: self._bytes_by_dtype[dtype], default=torch.float32
@@ -205,7 +205,7 @@ class StepTimer:
             timestamps.began, timestamps.ended
         )  # first, since it waits for the last event
         self._records.append(
-            StepRecord(
+            StepPhaseTimes(
                 since(timestamps.began),
                 None if timestamps.forward is None else since(timestamps.forward),
                 [math.nan if mark is None else since(mark) for mark in timestamps.ready],
@@ -214,7 +214,7 @@ class StepTimer:
         )
 
 
-def summarize_step_records(records: Sequence[StepRecord], sizes: Sequence[int]) -> StepSummary:
+def summarize_step_records(records: Sequence[StepPhaseTimes], sizes: Sequence[int]) -> StepTimeSummary:
     """Combine per-step timestamps into a summary of compute, optimizer and gradient-ready times.
 
     ``sizes`` holds the bytes of each trainable parameter.
@@ -228,7 +228,7 @@ def summarize_step_records(records: Sequence[StepRecord], sizes: Sequence[int]) 
         known = [share for share in shares if not math.isnan(share)]
         if known:
             ready.append((min(1.0, median(known)), size))
-    return StepSummary(
+    return StepTimeSummary(
         tuple(record.compute_seconds for record in records),
         tuple(record.local_seconds for record in records),
         median(forward) if forward else None,

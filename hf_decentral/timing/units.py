@@ -10,9 +10,9 @@ import re
 from collections.abc import Mapping
 
 from hf_decentral.errors import SettingsError, out_of_range
-from hf_decentral.names import NameTable
+from hf_decentral.names import NameRegistry
 
-MODELS = NameTable(
+MODELS = NameRegistry(
     "model",
     {
         "bert-base": 109_482_240,
@@ -31,7 +31,7 @@ MODELS = NameTable(
 )
 """The number of trainable parameters of each model; tied ones count once."""
 
-DTYPES = NameTable("dtype", {"float32": 4, "bfloat16": 2, "float16": 2, "float64": 8})
+DTYPES = NameRegistry("dtype", {"float32": 4, "bfloat16": 2, "float16": 2, "float64": 8})
 """The bytes per element of each supported parameter dtype."""
 
 LINKS: Mapping[str, str] = {"nvlink": "2000gbit", "pcie": "160gbit", "none": "none"}
@@ -121,10 +121,10 @@ def parse_parameter_count(flag: str, text: str) -> float:
     return value
 
 
-def check_range(flag: str, value: float, least: float, most: float, unit: str, question: str) -> float:
-    """Return ``value`` if it is between ``least`` and ``most``; otherwise raise a :class:`SettingsError`."""
-    if not least <= value <= most:  # also refuses NaN
-        raise out_of_range(flag, value, f"{least:g} to {most:,.6g} {unit}".rstrip(), question)
+def check_range(flag: str, value: float, minimum: float, maximum: float, unit: str, question: str) -> float:
+    """Return ``value`` if it is between ``minimum`` and ``maximum``; otherwise raise a :class:`SettingsError`."""
+    if not minimum <= value <= maximum:  # also refuses NaN
+        raise out_of_range(flag, value, f"{minimum:g} to {maximum:,.6g} {unit}".rstrip(), question)
     return value
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from hf_decentral._later import make_lazy_getattr
 from hf_decentral.errors import TopologyError
-from hf_decentral.names import NameTable, Row, import_object
+from hf_decentral.names import NameRegistry, RegistryEntry, import_object
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
 
@@ -43,7 +43,7 @@ __getattr__ = make_lazy_getattr(__name__, _LAZY)
 
 
 @dataclass(frozen=True)
-class Entry(Row):
+class Entry(RegistryEntry):
     """One entry of the topology registry; ``make(workers, hosts, *arguments)`` builds the topology."""
 
     # Whether a period ends in the exact mean for any number of workers, with one worker per host.
@@ -54,7 +54,7 @@ class Entry(Row):
     seed_at: int = 0  # if so, the position of the seed among its arguments
 
 
-TABLE = NameTable(
+TABLE = NameRegistry(
     "topology",
     {
         "aer": Entry(
@@ -195,6 +195,8 @@ def build(name: str, workers: int, hosts: Hosts = None, seed: int = 0) -> Topolo
         listed = ", ".join(map(str, arguments))
         return replace(topology, name=f"{base_name}({listed})") if arguments else topology
 
-    from hf_decentral.topology.expression import evaluate  # All-Reduce runs build no topology
+    from hf_decentral.topology.expression import evaluate_expression  # All-Reduce runs build no topology
 
-    return evaluate(name, {base_name: len(row.defaults) for base_name, row in TABLE.items()}, build_row)
+    return evaluate_expression(
+        name, {base_name: len(row.defaults) for base_name, row in TABLE.items()}, build_row
+    )

@@ -65,7 +65,7 @@ class Topology:
         return self.at(step)
 
     @staticmethod
-    def cycle(name: str, rounds: Sequence[Round], hosts: Hosts = None, push: bool = False) -> Topology:
+    def from_rounds(name: str, rounds: Sequence[Round], hosts: Hosts = None, push: bool = False) -> Topology:
         """Return the topology that repeats ``rounds`` forever; the other arguments become its attributes."""
         period = tuple(rounds)
         where = None if hosts is None else tuple(hosts)

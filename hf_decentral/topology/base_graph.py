@@ -39,7 +39,7 @@ def base_graph(workers: int, hosts: Hosts = None, k: int = 1) -> Topology:
     if k < 1:
         raise out_of_range("k", k, "1 or more", "base_graph, which is base_graph(1), has one peer per round")
     rounds = [_build_round(step, workers) for step in _plan_base_graph_rounds(range(workers), k)]
-    return Topology.cycle("base_graph", rounds or [Round.identity(workers)])
+    return Topology.from_rounds("base_graph", rounds or [Round.identity(workers)])
 
 
 def list_base2_edges(nodes: Sequence[int]) -> list[list[WeightedEdge]]:

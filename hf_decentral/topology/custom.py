@@ -47,7 +47,7 @@ def from_graph(graph: Any, workers: int | None = None, name: str | None = None) 
     part = find_reachable([round.senders(worker) for worker in range(count)], 0)
     if len(part) < count:
         raise _not_connected_error(sorted(part), sorted(set(range(count)) - part))
-    return Topology.cycle(name or f"graph-{round.key}", [round])
+    return Topology.from_rounds(name or f"graph-{round.key}", [round])
 
 
 def find_reachable(successors: Sequence[Iterable[int]], start: int) -> set[int]:
@@ -161,7 +161,7 @@ def custom(matrix: Any, name: str | None = None, push: bool = False) -> Topology
     if name is None:
         keys = " ".join(round.key for round in rounds)
         name = f"custom-{hashlib.blake2b(keys.encode(), digest_size=6).hexdigest()}"
-    return Topology.cycle(name, rounds, push=push)
+    return Topology.from_rounds(name, rounds, push=push)
 
 
 def _convert_to_mixing_matrices(array_like: Any) -> list[Tensor]:

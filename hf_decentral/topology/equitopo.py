@@ -36,20 +36,22 @@ def u_equistatic(workers: int, hosts: Hosts = None, seed: int = 0, graphs: int =
     return _build_equistatic("u_equistatic", workers, seed, graphs, (1, -1))
 
 
-def _build_equistatic(name: str, workers: int, seed: int, graphs: int, signs: tuple[int, ...]) -> Topology:
+def _build_equistatic(
+    name: str, workers: int, seed: int, num_offsets: int, directions: tuple[int, ...]
+) -> Topology:
     if workers == 1:
-        return Topology.cycle(name, [Round.identity(1)])
-    if graphs > workers - 1:
+        return Topology.from_rounds(name, [Round.identity(1)])
+    if num_offsets > workers - 1:
         advice = f"leave it out for {_default_num_neighbour_offsets(workers)}"
-        raise out_of_range("graphs", graphs, f"at most {workers - 1}, one less than workers", advice)
+        raise out_of_range("graphs", num_offsets, f"at most {workers - 1}, one less than workers", advice)
     shifts = _choose_neighbour_offsets(
-        name, workers, seed, graphs or _default_num_neighbour_offsets(workers), signs
+        name, workers, seed, num_offsets or _default_num_neighbour_offsets(workers), directions
     )
-    shift_counts = Counter(sign * u % workers for u in shifts for sign in signs)
+    shift_counts = Counter(sign * u % workers for u in shifts for sign in directions)
     # Integers are divided only once, so that the mean of all graphs is 1 / n to the last bit.
-    total = workers * len(shifts) * len(signs)
+    total = workers * len(shifts) * len(directions)
     weights = {-u: times * (workers - 1) / total for u, times in shift_counts.items()}
-    return Topology.cycle(name, [build_circulant_round({0: 1 / workers, **weights}, workers)])
+    return Topology.from_rounds(name, [build_circulant_round({0: 1 / workers, **weights}, workers)])
 
 
 def _default_num_neighbour_offsets(workers: int) -> int:
@@ -57,7 +59,7 @@ def _default_num_neighbour_offsets(workers: int) -> int:
 
 
 def _choose_neighbour_offsets(
-    name: str, workers: int, seed: int, graphs: int, signs: tuple[int, ...]
+    name: str, workers: int, seed: int, num_offsets: int, directions: tuple[int, ...]
 ) -> list[int]:
     """Return the neighbour offsets of an EquiStatic graph: the set that mixes fastest among 64 random draws,
     or more draws if none gives a connected graph.
@@ -65,10 +67,10 @@ def _choose_neighbour_offsets(
     best: list[int] = []
     smallest, draw = 1.0, 0
     while draw < _DRAWS or not best:
-        shifts = sorted(1 + u for u in draw_permutation(workers - 1, name, seed, draw)[:graphs])
+        shifts = sorted(1 + u for u in draw_permutation(workers - 1, name, seed, draw)[:num_offsets])
         # Rounded, so that last bits that differ between machines cannot change the choice.
         eigenvalue = round(
-            _compute_second_eigenvalue(workers, [sign * u for u in shifts for sign in signs]), 9
+            _compute_second_eigenvalue(workers, [sign * u for u in shifts for sign in directions]), 9
         )
         if eigenvalue < smallest:
             best, smallest = shifts, eigenvalue

@@ -17,7 +17,7 @@ def one_peer_exponential(workers: int, hosts: Hosts = None) -> Topology:
         build_circulant_round({0: 0.5, -distance: 0.5}, workers)
         for distance in _list_power_of_two_distances(workers)
     ]
-    return Topology.cycle("one_peer_exponential", rounds or [Round.identity(workers)])
+    return Topology.from_rounds("one_peer_exponential", rounds or [Round.identity(workers)])
 
 
 def static_exponential(workers: int, hosts: Hosts = None) -> Topology:
@@ -29,7 +29,7 @@ def static_exponential(workers: int, hosts: Hosts = None) -> Topology:
     distances = _list_power_of_two_distances(workers)
     weight = 1 / (len(distances) + 1)
     round = build_circulant_round({0: weight, **{-distance: weight for distance in distances}}, workers)
-    return Topology.cycle("static_exponential", [round])
+    return Topology.from_rounds("static_exponential", [round])
 
 
 def _list_power_of_two_distances(workers: int) -> list[int]:

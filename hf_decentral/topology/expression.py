@@ -25,7 +25,7 @@ COMBINATORS: dict[str, tuple[Callable[..., Topology], Kinds]] = {
 """Each combinator with the types of its arguments; ``float`` also accepts integers."""
 
 
-def evaluate(
+def evaluate_expression(
     text: str, known: Mapping[str, int], build: Callable[[str, tuple[int, ...]], Topology]
 ) -> Topology:
     """Build the topology that an expression describes.

@@ -28,7 +28,7 @@ def hierarchical(workers: int, hosts: Hosts = None) -> Topology:
     members = group_by_host(workers, hosts)
     count = len(members)
     if count == 1:
-        return Topology.cycle("hierarchical", [Round.average(members, workers)])
+        return Topology.from_rounds("hierarchical", [Round.average(members, workers)])
     if len({len(group) for group in members}) == 1:
         rounds = [_build_host_mean_round(edges, members, workers) for edges in list_base2_edges(range(count))]
     else:
@@ -36,7 +36,7 @@ def hierarchical(workers: int, hosts: Hosts = None) -> Topology:
             _build_host_pair_round(_pair_hosts(1 << k, count), members, workers)
             for k in range((count - 1).bit_length())
         ]
-    return Topology.cycle("hierarchical", rounds, hosts)
+    return Topology.from_rounds("hierarchical", rounds, hosts)
 
 
 def _build_host_mean_round(edges: Sequence[WeightedEdge], host_groups: list[Group], workers: int) -> Round:
@@ -83,7 +83,7 @@ def aer(workers: int, hosts: Hosts = None) -> Topology:
     members = group_by_host(workers, hosts)
     count = len(members)
     if count == 1:
-        return Topology.cycle("aer", [Round.average(members, workers)])
+        return Topology.from_rounds("aer", [Round.average(members, workers)])
     even = len({len(group) for group in members}) == 1
     if even and count & (count - 1):
         rounds = [
@@ -91,7 +91,7 @@ def aer(workers: int, hosts: Hosts = None) -> Topology:
         ]
     else:
         rounds = [Round.average(groups, workers) for groups in _list_worker_groups_per_round(members)]
-    return Topology.cycle("aer", rounds)
+    return Topology.from_rounds("aer", rounds)
 
 
 def _list_worker_groups_per_round(host_groups: list[Group]) -> list[list[Group]]:

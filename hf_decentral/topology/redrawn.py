@@ -58,4 +58,4 @@ def random_groups(workers: int, hosts: Hosts = None, size: int = 4, seed: int = 
     count = max(1, workers // size)
     orders = [draw_permutation(workers, "groups", seed, draw) for draw in range(_DRAWS if count > 1 else 1)]
     rounds = [Round.average([order[k::count] for k in range(count)], workers) for order in orders]
-    return Topology.cycle("random_groups", rounds)
+    return Topology.from_rounds("random_groups", rounds)

@@ -14,13 +14,13 @@ def ring(workers: int, hosts: Hosts = None) -> Topology:
     is the complete graph.
     """
     if workers < 4:
-        return Topology.cycle("ring", [Round.average([range(workers)], workers)])
-    return Topology.cycle("ring", [build_circulant_round({-1: 1 / 3, 0: 1 / 3, 1: 1 / 3}, workers)])
+        return Topology.from_rounds("ring", [Round.average([range(workers)], workers)])
+    return Topology.from_rounds("ring", [build_circulant_round({-1: 1 / 3, 0: 1 / 3, 1: 1 / 3}, workers)])
 
 
 def complete(workers: int, hosts: Hosts = None) -> Topology:
     """Return the complete graph: every round is the mean of all workers. ``hosts`` is ignored."""
-    return Topology.cycle("complete", [Round.average([range(workers)], workers)])
+    return Topology.from_rounds("complete", [Round.average([range(workers)], workers)])
 
 
 def star(workers: int, hosts: Hosts = None) -> Topology:
@@ -30,7 +30,9 @@ def star(workers: int, hosts: Hosts = None) -> Topology:
     Each other worker gives its own parameters the remaining ``1 - 1 / W`` (Metropolis weights). The second
     eigenvalue is ``1 - 1 / W``. ``hosts`` is ignored.
     """
-    return Topology.cycle("star", [build_metropolis_round(workers, ((0, i) for i in range(1, workers)))])
+    return Topology.from_rounds(
+        "star", [build_metropolis_round(workers, ((0, i) for i in range(1, workers)))]
+    )
 
 
 def build_metropolis_round(workers: int, edges: Iterable[tuple[int, int]]) -> Round:
@@ -66,7 +68,7 @@ def hypercube(workers: int, hosts: Hosts = None) -> Topology:
     bits = [1 << bit for bit in range(workers.bit_length() - 1)]
     weight = 1 / (len(bits) + 1)
     rows = [tuple((j, weight) for j in sorted([i, *(i ^ bit for bit in bits)])) for i in range(workers)]
-    return Topology.cycle("hypercube", [Round(tuple(rows))])
+    return Topology.from_rounds("hypercube", [Round(tuple(rows))])
 
 
 def is_power_of_two(workers: int) -> bool:
@@ -83,7 +85,7 @@ def torus(workers: int, hosts: Hosts = None) -> Topology:
     method ``d2`` to be stable.
     """
     if workers == 1:
-        return Topology.cycle("torus", [Round.identity(1)])
+        return Topology.from_rounds("torus", [Round.identity(1)])
     a, b = _choose_grid_shape(workers)
     if a == 1:
         raise unsupported_workers_error("torus", workers, "a x b workers, a and b 3 or more", can_form_torus)
@@ -93,7 +95,7 @@ def torus(workers: int, hosts: Hosts = None) -> Topology:
         beside = [row * b + (column + 1) % b, row * b + (column - 1) % b]
         above = [(row + 1) % a * b + column, (row - 1) % a * b + column]
         rows.append(tuple((j, 1 / 5) for j in sorted([i, *beside, *above])))
-    return Topology.cycle("torus", [Round(tuple(rows))])
+    return Topology.from_rounds("torus", [Round(tuple(rows))])
 
 
 def can_form_torus(workers: int) -> bool:

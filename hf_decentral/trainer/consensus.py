@@ -34,7 +34,7 @@ class StepTimer(TrainerCallback):
             self.meter.stop(state.global_step)
             self._running = False
         elif self._running and control.should_log:
-            self.meter.lap(state.global_step)
+            self.meter.update_totals(state.global_step)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Pause the timer before the evaluation or checkpoint at the end of an epoch."""
@@ -59,12 +59,12 @@ class WorkerMetrics:
         self._before = (plugin.sent_bytes, plugin.waited_seconds)
         self._shares, self._steps = [], 0
 
-    def record_tokens(self, counts: list[int]) -> None:
+    def record_tokens(self, token_counts: list[int]) -> None:
         """Record each worker's token count in one step.
 
         The Trainer scales a worker's loss by its share of all tokens. The counts undo that in the log.
         """
-        shares = [len(counts) * count / (sum(counts) or 1) for count in counts]
+        shares = [len(token_counts) * count / (sum(token_counts) or 1) for count in token_counts]
         self._shares = [a + b for a, b in zip_longest(self._shares, shares, fillvalue=0.0)]
         self._steps += 1
 

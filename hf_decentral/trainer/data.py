@@ -106,7 +106,7 @@ class StreamEndGuard:
         self._warned = False
         self.trained = False
 
-    def take_batches(self, iterator: Iterator[Any], number: int) -> list[Any]:
+    def take_batches(self, iterator: Iterator[Any], num_batches: int) -> list[Any]:
         """Return the batches of one step, or an empty list once any worker has too few. Collective.
 
         Raises:
@@ -114,16 +114,16 @@ class StreamEndGuard:
         """
         if iterator is self._exhausted:
             return []
-        batches = list(islice(iterator, number))
+        batches = list(islice(iterator, num_batches))
         counts = self._gather(len(batches))
-        if min(counts) == number:
+        if min(counts) == num_batches:
             self.trained = True
             return batches
         if not self.trained and max(counts) > 0:
-            workers = [worker for worker, count in enumerate(counts) if count < number]
+            workers = [worker for worker, count in enumerate(counts) if count < num_batches]
             raise DataError(
                 f"the data of workers {', '.join(map(str, workers))} ended after {min(counts)} batches",
-                f"one step takes {number} of each worker (gradient_accumulation_steps)",
+                f"one step takes {num_batches} of each worker (gradient_accumulation_steps)",
                 "give each more data, or lower gradient_accumulation_steps or per_device_train_batch_size",
             )
         if len(batches) > min(counts) and not self._warned:

@@ -94,7 +94,7 @@ class ElasticTrainerPatches:
         trainer, handler = self._trainer, self._handler
         if trial is not None:
             raise make_unsupported_error("a hyperparameter search", "all hosts train one model")
-        self._slot_checkpoints.recover(trainer.args.process_index, handler.gather)
+        self._slot_checkpoints.restore_backups(trainer.args.process_index, handler.gather)
         self._resume, self._saved = resume_from_checkpoint, self._find_last_saved_step()
         if resume_from_checkpoint in RESUME_LATEST:
             # A restarted host may have none, and the run may have begun without a lighthouse.
@@ -111,7 +111,7 @@ class ElasticTrainerPatches:
             raise
         finally:
             handler.leave()
-        if handler.publishes:
+        if handler.writes_final_outputs:
             trainer.args.output_dir = self._output
         return result
 
@@ -260,7 +260,7 @@ class ElasticTrainerPatches:
         This keeps hosts that share a disk from writing the same files.
         """
         wanted = output_dir or self._output
-        if not self._handler.publishes and not Path(wanted).is_relative_to(self._slot_folder):
+        if not self._handler.writes_final_outputs and not Path(wanted).is_relative_to(self._slot_folder):
             logger.warning(
                 "Only the publishing host saves to %s. This one saves to %s.", wanted, self._slot_folder
             )
@@ -268,7 +268,7 @@ class ElasticTrainerPatches:
         save(output_dir, *args, **kwargs)
 
     def _is_world_process_zero(self, original: Method) -> bool:
-        return bool(original()) and self._handler.publishes
+        return bool(original()) and self._handler.writes_final_outputs
 
     def _get_stateful_callbacks(self) -> dict[str, Any]:
         callbacks = self._trainer.callback_handler.callbacks

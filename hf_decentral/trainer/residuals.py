@@ -20,7 +20,7 @@ class QuantizationResidualCache:
     def __init__(self) -> None:
         self._kept: dict[Tensor, dict[str, Tensor]] = {}  # by parameter, then by what follows its name
 
-    def keep(self, handler: SyncHandler, optimizer: Optimizer | None) -> None:
+    def store(self, handler: SyncHandler, optimizer: Optimizer | None) -> None:
         """Copy the quantization residuals to the CPU, if the next ``train()`` reuses the last optimizer."""
         self._kept = {}
         if getattr(optimizer, "optimizer", optimizer) not in handler.optimizers:

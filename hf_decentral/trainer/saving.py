@@ -40,7 +40,7 @@ from hf_decentral.checkpoint.folder import (
     JIT_MARKER,
     WORKER,
     CheckpointWriter,
-    UnusableCheckpoint,
+    UnusableCheckpointError,
     describe_load_failure,
     has_manifest,
     lacks_averaged_weights,
@@ -74,17 +74,19 @@ def save_on_any_rank(model: Any) -> Iterator[None]:
 
 
 def collect_worker_state(
-    plugin: DecentralizedPlugin, scheduler: Any, diverged: Sequence[torch.Tensor] = ()
+    plugin: DecentralizedPlugin, scheduler: Any, local_tensors: Sequence[torch.Tensor] = ()
 ) -> State:
     """Return this worker's trainable weights and its optimizer, scheduler and scaler state, for saving.
 
     Frozen weights are left out to keep the file small: the saved model or an adapter's base model has them.
-    The exceptions are the tensors in ``diverged``: frozen ones that differ between workers, such as an EMA
+    The exceptions are the tensors in ``local_tensors``: frozen ones that differ between workers, such as an EMA
     teacher's.
     """
     scaler = plugin.accelerator.scaler
     state = snapshot.get_replica_state(plugin.accelerator)
-    frozen = [snapshot.list_frozen_keys(model, diverged) for model in snapshot.get_models(plugin.accelerator)]
+    frozen = [
+        snapshot.list_frozen_keys(model, local_tensors) for model in snapshot.get_models(plugin.accelerator)
+    ]
     pairs = zip(state["models"], frozen, strict=True)
     return {
         **state,
@@ -99,7 +101,7 @@ def write_worker_state(
     plugin: DecentralizedPlugin,
     folder: Path,
     scheduler: Any,
-    diverged: Sequence[torch.Tensor],
+    local_tensors: Sequence[torch.Tensor],
     several_disks: bool = False,
 ) -> None:
     """Add this process's own state to a Trainer checkpoint, so that the run can resume exactly.
@@ -108,29 +110,32 @@ def write_worker_state(
     no disk, FSDP's shards are written too.
     """
     if plugin.handler.replicas_differ or (several_disks and plugin.axis is not None):
-        checkpoint.write_worker_file(plugin, folder, collect_worker_state(plugin, scheduler, diverged))
+        checkpoint.write_worker_file(plugin, folder, collect_worker_state(plugin, scheduler, local_tensors))
     else:
         save_residuals(plugin, folder)
 
 
 def write_unaveraged_replica(
     plugin: DecentralizedPlugin,
-    writing: CheckpointWriter,
+    writer: CheckpointWriter,
     model: Any,
     scheduler: Any,
-    diverged: Sequence[torch.Tensor],
+    local_tensors: Sequence[torch.Tensor],
 ) -> None:
     """Write this process's own weights and state to a checkpoint, without averaging between workers."""
-    models, state = snapshot.get_models(plugin.accelerator), collect_worker_state(plugin, scheduler, diverged)
+    models, state = (
+        snapshot.get_models(plugin.accelerator),
+        collect_worker_state(plugin, scheduler, local_tensors),
+    )
     plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
     number = models.index(plain)  # a reference model may have been prepared first
-    frozen = snapshot.full_state_dict(
-        plain, writing.is_writer, _exclude_base_model_keys(plain, state["frozen"][number])
+    frozen = snapshot.get_full_state_dict(
+        plain, writer.is_writer, _exclude_base_model_keys(plain, state["frozen"][number])
     )
-    if writing.is_writer:
-        torch.save({"model": number, "weights": frozen}, writing.path / _FROZEN)
+    if writer.is_writer:
+        torch.save({"model": number, "weights": frozen}, writer.path / _FROZEN)
     layouts = [replicas.describe_shard_layout(prepared) for prepared in models]
-    checkpoint.write_worker_file(plugin, writing.path, state | {"layouts": layouts})
+    checkpoint.write_worker_file(plugin, writer.path, state | {"layouts": layouts})
 
 
 def _exclude_base_model_keys(model: Any, names: Sequence[str]) -> set[str]:
@@ -223,33 +228,33 @@ def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> Non
 
     def check_folder() -> None:
         if not folder.is_dir():
-            raise UnusableCheckpoint(f"there is no folder {folder}")
+            raise UnusableCheckpointError(f"there is no folder {folder}")
         if has_manifest(folder) and not (folder / TRAINER_STATE_NAME).is_file():
-            raise UnusableCheckpoint(
+            raise UnusableCheckpointError(
                 f"{TRAINER_STATE_NAME} is missing; merge the folders of all hosts, on each host"
             )
         if needs_manifest(folder):
             checkpoint.verify_worker_files(plugin, folder)  # stock checkpoints have no manifest
         elif (folder / JIT_MARKER).exists():
-            raise UnusableCheckpoint(
+            raise UnusableCheckpointError(
                 f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one"
             )
 
     run_on_all_ranks(plugin.handler.gather, check_folder, describe_load_failure(folder))
 
 
-def resolve_checkpoint(plugin: DecentralizedPlugin, output: str, wanted: Any, stock: bool) -> str | None:
+def resolve_checkpoint(plugin: DecentralizedPlugin, output: str, resume_from: Any, stock: bool) -> str | None:
     """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective."""
-    auto, rank = wanted == "auto", plugin.accelerator.process_index
-    latest = wanted in RESUME_LATEST and not (auto and Path(wanted).is_dir())
-    named = Path(wanted).expanduser() if wanted and not latest else None
+    auto, rank = resume_from == "auto", plugin.accelerator.process_index
+    latest = resume_from in RESUME_LATEST and not (auto and Path(resume_from).is_dir())
+    named = Path(resume_from).expanduser() if resume_from and not latest else None
     # A resumed run may have been killed while it rewrote its checkpoint.
     directory = CheckpointDir(named.parent if named else output, TRAINER_PREFIX)
-    directory.recover(rank, plugin.handler.gather, only=named.name if named else None)
+    directory.restore_backups(rank, plugin.handler.gather, folder_name=named.name if named else None)
     if latest:
-        wanted = _has_checkpoint_to_resume(plugin, Path(output)) or not auto
-    _check_workers_agree_on_resuming(plugin.handler.gather(bool(wanted)))
-    if not wanted:
+        resume_from = _has_checkpoint_to_resume(plugin, Path(output)) or not auto
+    _check_workers_agree_on_resuming(plugin.handler.gather(bool(resume_from)))
+    if not resume_from:
         return None
     folder = named or _require_latest_checkpoint(plugin, Path(output))
     if any(plugin.handler.gather(lacks_averaged_weights(folder))):
@@ -375,7 +380,7 @@ def check_loaded_optimizer(optimizer: Any, algorithm: str | None, folder: str) -
 
 
 def _check_saved_weight_shapes(plugin: DecentralizedPlugin, state: State) -> None:
-    """Raise UnusableCheckpoint if a saved weight is missing or has another shape."""
+    """Raise UnusableCheckpointError if a saved weight is missing or has another shape."""
     models = snapshot.get_models(plugin.accelerator)
     frozen = state.get("frozen", [()] * len(models))
     for model, values, absent in zip(models, state["models"], map(set, frozen), strict=True):

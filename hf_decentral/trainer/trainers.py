@@ -44,15 +44,15 @@ def _skip_override_under_plain_ddp(method: Method) -> Method:
     """Decorate a Trainer override to call the base method under plain All-Reduce or with one worker."""
 
     @wraps(method)
-    def call(self: Decentralized, *args: Any, **kwargs: Any) -> Any:
+    def call(self: DecentralizedTrainerMixin, *args: Any, **kwargs: Any) -> Any:
         if self._is_plain_ddp:
-            return getattr(super(Decentralized, self), method.__name__)(*args, **kwargs)
+            return getattr(super(DecentralizedTrainerMixin, self), method.__name__)(*args, **kwargs)
         return method(self, *args, **kwargs)
 
     return cast(Method, call)
 
 
-class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
+class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     """The mixin that makes a Trainer decentralized; list it before the Trainer among the bases.
 
     Attributes:
@@ -304,7 +304,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
                 self.plugin, getattr(self.args, "log_consensus", True)
             )
         if "train_runtime" in logs:
-            logs |= self.plugin.report.figures()
+            logs |= self.plugin.report.compute_metrics()
         super().log(logs, start_time)
 
     # ---- saving ----
@@ -360,14 +360,14 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
             saving.rotate_checkpoints(self._get_output_dir(trial), limit, self.state.best_model_checkpoint)
 
     def _write_checkpoint(
-        self, save: Callable[[], None], folder: Path, diverged: Sequence[torch.Tensor]
+        self, save: Callable[[], None], folder: Path, local_tensors: Sequence[torch.Tensor]
     ) -> None:
-        """Write the averaged model and this worker's state, with its own frozen tensors ``diverged``."""
+        """Write the averaged model and this worker's state, with its own frozen tensors ``local_tensors``."""
         with self._use_averaged_weights("a checkpoint"):
             save()
         if getattr(self.args, "save_workers", True):
             saving.write_worker_state(
-                self.plugin, folder, self.lr_scheduler, diverged, self._has_several_disks
+                self.plugin, folder, self.lr_scheduler, local_tensors, self._has_several_disks
             )
             if self.args.save_only_model:
                 self._save_rng_state(str(folder))
@@ -375,12 +375,12 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
             raise self._deferred_errors[0]
 
     def _write_unaveraged_checkpoint(
-        self, save: Callable[[], None], writer: CheckpointWriter, diverged: Sequence[torch.Tensor]
+        self, save: Callable[[], None], writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]
     ) -> None:
         """Write this worker's own weights and state to a checkpoint, without averaging between workers."""
         with skip_model_files(self), self._defer_errors():
             save()
-        saving.write_unaveraged_replica(self.plugin, writer, self.model, self.lr_scheduler, diverged)
+        saving.write_unaveraged_replica(self.plugin, writer, self.model, self.lr_scheduler, local_tensors)
         config = getattr(self.model, "config", None)
         if writer.is_writer and hasattr(config, "save_pretrained"):
             cast(Any, config).save_pretrained(writer.path)
@@ -414,7 +414,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
         if revertible and any(gather(saving.has_adam_state(Path(str(checkpoint))))):
             arguments.revert_to_default_optimizer(self.args)
         if not self._is_plain_ddp:
-            self._residuals.keep(self.plugin.handler, None if checkpoint else self.optimizer)
+            self._residuals.store(self.plugin.handler, None if checkpoint else self.optimizer)
             self._consensus.mark_synchronized(None)
             self._stream_end = data.StreamEndGuard(self._make_gather("the next batches of the data"))
             self.model_wrapped = self.model  # an evaluation may have compiled it: prepare it again
@@ -485,7 +485,7 @@ class Decentralized(PerDiskSaveMixin, SaveOnSignalMixin):
             super()._load_scaler(checkpoint)  # else each worker has loaded its own
 
 
-class DecentralizedTrainer(Decentralized, Trainer):
+class DecentralizedTrainer(DecentralizedTrainerMixin, Trainer):
     """A ``transformers.Trainer`` that trains with gossip or quantized All-Reduce, as its arguments say.
 
     It takes the stock Trainer's arguments. ``evaluate``, ``predict``, ``save_model`` and checkpoints use the
@@ -493,5 +493,5 @@ class DecentralizedTrainer(Decentralized, Trainer):
     """
 
 
-class DecentralizedSeq2SeqTrainer(Decentralized, Seq2SeqTrainer):
+class DecentralizedSeq2SeqTrainer(DecentralizedTrainerMixin, Seq2SeqTrainer):
     """The ``Seq2SeqTrainer`` version of :class:`DecentralizedTrainer`; it generates with averaged weights."""

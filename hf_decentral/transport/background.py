@@ -28,7 +28,7 @@ class BackgroundThread:
         self._queue: _Jobs = SimpleQueue()
         self._thread: threading.Thread | None = None
 
-    def begin(self, work: Callable[[], T]) -> Callable[..., T]:
+    def submit(self, work: Callable[[], T]) -> Callable[..., T]:
         """Queue a job, and return a function that waits for it like :meth:`Future.result`.
 
         A job that this thread itself submits runs at once, since waiting for it in the queue would deadlock.

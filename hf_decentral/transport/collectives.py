@@ -1,6 +1,6 @@
 """Run reductions that are written as generators of collectives: on process groups, or in one process.
 
-A reduction yields an :class:`Exchange` and is sent what arrived, so it reads from top to bottom although many
+A reduction yields an :class:`CollectiveRequest` and is sent what arrived, so it reads from top to bottom although many
 are in flight. The code between two exchanges is a stage, and each stage has a lane: a thread for CPU tensors,
 a stream for CUDA tensors. While one chunk is in flight, the next is encoded and the one before is decoded.
 """
@@ -24,7 +24,7 @@ from hf_decentral.topology.base import Hosts, group_by_host
 from hf_decentral.transport.background import BackgroundThread, run_on_side_stream
 from hf_decentral.transport.exchange import DeadlineWaiter
 from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
-from hf_decentral.transport.lost import StatusNotes
+from hf_decentral.transport.lost import WorkerStatusStore
 
 _serial = count()
 
@@ -41,12 +41,12 @@ class CollectiveKind(Enum):
     GATHER_SHARDS = 4  # among the processes of one worker
 
     @property
-    def gathers(self) -> bool:
+    def is_gather(self) -> bool:
         """Whether this collective is an all-gather rather than a scatter."""
         return self not in (CollectiveKind.SCATTER_INSIDE, CollectiveKind.SCATTER)
 
 
-class Exchange(NamedTuple):
+class CollectiveRequest(NamedTuple):
     """A request to run one scatter or gather on a tensor, as a step of a quantized All-Reduce.
 
     ``hop`` is the kind of collective. ``kept`` holds temporary tensors that must stay allocated until the
@@ -58,7 +58,7 @@ class Exchange(NamedTuple):
     kept: tuple[Tensor, ...] = ()
 
 
-Steps = Generator[Exchange, Tensor, None]
+Steps = Generator[CollectiveRequest, Tensor, None]
 
 
 class WorkerPosition(NamedTuple):
@@ -73,7 +73,7 @@ class WorkerPosition(NamedTuple):
 
 
 class _PendingCollective(NamedTuple):
-    exchange: Exchange
+    exchange: CollectiveRequest
     received: Tensor
     work: Any
 
@@ -128,7 +128,7 @@ class CollectivePipeline:
             }
         if len(layout.ranks) > 1:
             groups[CollectiveKind.GATHER_SHARDS] = create_groups_and_get_own(layout.workers, timeout)
-        notes = StatusNotes(me, f"gradients{next(_serial)}.{layout.shard}")
+        notes = WorkerStatusStore(me, f"gradients{next(_serial)}.{layout.shard}")
         seconds = (timeout or dist.constants.default_pg_timeout).total_seconds()
         waiter = DeadlineWaiter(notes, seconds, timed=False)  # the groups have the deadline
         pipeline = cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me))
@@ -165,7 +165,7 @@ class CollectivePipeline:
         previous: Callable[..., _PendingCollective | None] | None = None
         for lane, thread in enumerate(self._threads):
             stage = partial(self._advance_reduction, steps, previous)
-            previous = done = run_on_side_stream(stage, lane) if like.is_cuda else thread.begin(stage)
+            previous = done = run_on_side_stream(stage, lane) if like.is_cuda else thread.submit(stage)
         if like.is_cuda:
             self._pending.append(partial(self._waiter.time_stream_wait, done))
         else:
@@ -188,7 +188,7 @@ class CollectivePipeline:
         if CollectiveKind.GATHER_SHARDS not in self._groups:
             return tensor
         return self._wait_for_collective(
-            self._start_collective(Exchange(CollectiveKind.GATHER_SHARDS, tensor))
+            self._start_collective(CollectiveRequest(CollectiveKind.GATHER_SHARDS, tensor))
         )
 
     def broadcast_(self, tensor: Tensor) -> None:
@@ -228,11 +228,11 @@ class CollectivePipeline:
             self._lost = error
             raise
 
-    def _start_collective(self, exchange: Exchange) -> _PendingCollective:
+    def _start_collective(self, exchange: CollectiveRequest) -> _PendingCollective:
         hop, tensor, _ = exchange
         group = self._groups[hop]
         members = group.size()
-        if hop.gathers:  # all_gather runs on a ring, and would pay the latency once for each member
+        if hop.is_gather:  # all_gather runs on a ring, and would pay the latency once for each member
             tensor = tensor.expand(members, *tensor.shape).contiguous().flatten(0, 1)
         received = tensor.new_empty(tensor.shape)
         with self._waiter.translate_errors(self._peers, -1):
@@ -257,7 +257,7 @@ def simulate_collectives(workers: Sequence[Steps]) -> None:
     requests = [next(steps) for steps in workers]
     while requests:
         sent = torch.stack([request.tensor for request in requests])  # [senders, rows, ...]
-        arrived = [sent] * len(workers) if requests[0].hop.gathers else sent.chunk(len(workers), 1)
+        arrived = [sent] * len(workers) if requests[0].hop.is_gather else sent.chunk(len(workers), 1)
         requests = []
         for steps, received in zip(workers, arrived, strict=True):
             with suppress(StopIteration):

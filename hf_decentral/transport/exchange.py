@@ -21,7 +21,7 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.rounds import Round
-from hf_decentral.transport.lost import StatusNotes, describe_cause, is_connection_error
+from hf_decentral.transport.lost import WorkerStatusStore, describe_cause, is_connection_error
 
 T = TypeVar("T")
 Waits = Sequence[tuple[tuple[int, ...], Any]]
@@ -67,7 +67,7 @@ class DeadlineWaiter:
     for.
     """
 
-    def __init__(self, notes: StatusNotes, deadline_seconds: float, timed: bool) -> None:
+    def __init__(self, notes: WorkerStatusStore, deadline_seconds: float, timed: bool) -> None:
         self._notes = notes
         self._deadline_seconds = deadline_seconds
         self._timed = timed
@@ -138,7 +138,7 @@ class DeadlineWaiter:
             return result(self._get_seconds_left())
         except FutureTimeout as error:
             _, round, peers = min(list(self._active_waits.values()), default=(began, -1, others))
-            raise self._notes.explain(peers, round, "this process ends") from error
+            raise self._notes.make_peer_lost_error(peers, round, "this process ends") from error
         finally:
             self._add_wait_time(began)
 
@@ -190,7 +190,7 @@ class DeadlineWaiter:
             waited = time.perf_counter() - began
             cause = f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {describe_cause(error)}"
             self._notes.post_waiting_status(round, peers)
-            raise self._notes.explain(peers, round, cause) from error
+            raise self._notes.make_peer_lost_error(peers, round, cause) from error
         finally:
             self._active_waits.pop(threading.get_ident(), None)
             self._add_wait_time(began)

@@ -126,12 +126,12 @@ def _find_gloo_connection_error() -> str:
     return next(filter(None, problems), "")
 
 
-def track_groups(make: Callable[[], T], owner: object = None) -> T:
-    """Call ``make`` and return its result, recording the process groups that it creates so that they can be
+def track_groups(create_groups: Callable[[], T], owner: object = None) -> T:
+    """Call ``create_groups`` and return its result, recording the process groups that it creates so that they can be
     destroyed once ``owner`` (by default the result) is garbage collected. Collective.
     """
     before = set(dist.distributed_c10d._world.pg_map)
-    result = make()
+    result = create_groups()
     groups = [ref(group) for group in dist.distributed_c10d._world.pg_map if group not in before]
     _owned.append((ref(result if owner is None else owner), groups))
     return result

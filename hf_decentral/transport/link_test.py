@@ -17,7 +17,7 @@ _TARGET_SECONDS = 0.25
 _RELIABLE_SECONDS = 0.05  # a shorter transfer shows the overheads of the hosts more than the link
 
 
-class Link(NamedTuple):
+class LinkBandwidth(NamedTuple):
     """The measured bandwidth of the network between hosts, per direction; ``is_lower_bound`` is set if the
     transfer was too short to show the full rate.
     """
@@ -28,7 +28,7 @@ class Link(NamedTuple):
 
 def measure_link(
     average_: Callable[[Tensor], object], members: int, model_bytes: int, device: torch.device
-) -> Link:
+) -> LinkBandwidth:
     """Measure the bandwidth between hosts with All-Reduces of growing size, which take about a second in all.
     Collective.
 
@@ -53,7 +53,7 @@ def measure_link(
     while (total := time_all_reduce(size)) - latency < _TARGET_SECONDS * 0.6 and size < largest:
         size = min(largest, int(size * min(16, _TARGET_SECONDS / max(total - latency, 1e-6))))
     reliable = total - latency >= max(_RELIABLE_SECONDS, latency)
-    return Link(
+    return LinkBandwidth(
         8 * compute_ring_traffic_factor(members) * size / (total - latency if reliable else total),
         not reliable,
     )

@@ -57,7 +57,7 @@ def describe_cause(error: Exception) -> str:
     return _GLOO_GUESS.sub("", _GLOO_SOURCE.sub("", lines[0])) if lines else type(error).__name__
 
 
-class StatusNotes:
+class WorkerStatusStore:
     """Shares each worker's status (failed, waiting or ended) through the launcher's store, to find out which
     worker caused a communication failure.
     """
@@ -79,7 +79,7 @@ class StatusNotes:
         """
         self._write_status(_WAITING, f"{round} {next(self._renewals)} {','.join(map(str, peers))}")
 
-    def explain(self, suspects: Sequence[int], round: int, cause: str) -> PeerLost:
+    def make_peer_lost_error(self, suspects: Sequence[int], round: int, cause: str) -> PeerLost:
         """Find out which worker caused a failed wait for ``suspects``, and return the :class:`PeerLost` that
         names it; ``cause`` is the backend's message.
         """
@@ -164,14 +164,20 @@ def _describe_awaited_operation(round: int) -> str:
     return f"round {round}" if round >= 0 else "a collective call (a mean, an evaluation, a decision)"
 
 
-def _make_worker_lost_error(lost: Sequence[int], waiting: int, round: int, cause: str) -> PeerLost:
-    peer = _format_workers(lost) if list(lost) != [waiting] else f"another process of worker {waiting}"
+def _make_worker_lost_error(
+    lost_workers: Sequence[int], waiting_worker: int, round: int, cause: str
+) -> PeerLost:
+    peer = (
+        _format_workers(lost_workers)
+        if list(lost_workers) != [waiting_worker]
+        else f"another process of worker {waiting_worker}"
+    )
     return PeerLost(
-        f"{peer} did not answer worker {waiting} in {_describe_awaited_operation(round)} ({cause})",
+        f"{peer} did not answer worker {waiting_worker} in {_describe_awaited_operation(round)} ({cause})",
         "every worker takes part in every round",
         "look at the log of that worker for its own error, then resume all workers from the last "
         "checkpoint; if it was only slow, raise the deadline (--comm_timeout, seconds)",
-        tuple(lost),
+        tuple(lost_workers),
         round,
     )
 

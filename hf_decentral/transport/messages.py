@@ -86,15 +86,19 @@ _TYPES: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
 }
 
 
-def _list_field_names(kind: Any) -> list[str] | None:
+def _list_field_names(data_class: Any) -> list[str] | None:
     """Return the fields of an enum, named tuple or dataclass; None for any other class."""
-    if issubclass(kind, Enum):
+    if issubclass(data_class, Enum):
         return ["name"]
-    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
-        return list(kind._fields)
-    if issubclass(kind, Mapping) or hasattr(kind, "__del__") or not dataclasses.is_dataclass(kind):
+    if issubclass(data_class, tuple) and hasattr(data_class, "_fields"):
+        return list(data_class._fields)
+    if (
+        issubclass(data_class, Mapping)
+        or hasattr(data_class, "__del__")
+        or not dataclasses.is_dataclass(data_class)
+    ):
         return None
-    return [field.name for field in dataclasses.fields(kind)]
+    return [field.name for field in dataclasses.fields(data_class)]
 
 
 def _rebuild_dataclass_or_enum(module: str, name: str, values: list[Any]) -> Any:

@@ -34,7 +34,7 @@ from hf_decentral.transport.combine import (
 from hf_decentral.transport.exchange import DeadlineWaiter, Pending, Waits
 from hf_decentral.transport.groups import TransportGroups, destroy_unused_groups, track_groups
 from hf_decentral.transport.layout import ShardLayout, destroy_group
-from hf_decentral.transport.lost import StatusNotes, describe_cause
+from hf_decentral.transport.lost import WorkerStatusStore, describe_cause
 from hf_decentral.transport.messages import gather
 from hf_decentral.transport.sharded import Messages, average_shards, compute_shard_length
 from hf_decentral.transport.wire import Send, T, Transport
@@ -152,7 +152,7 @@ class Processes:
         self._nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
         if groups.rounds is not None:
             self._set_gossip_process_group(groups.rounds)
-        self._notes = StatusNotes(self.local[0], f"{next(_serial)}.{self._layout.shard}")
+        self._notes = WorkerStatusStore(self.local[0], f"{next(_serial)}.{self._layout.shard}")
         self._waiter = DeadlineWaiter(self._notes, deadline_seconds, timed=True)
         self._combine = WeightedSumCalculator()
         self._background = BackgroundThread()
@@ -282,10 +282,12 @@ class Processes:
         with self._counter_lock:  # two threads begin exchanges
             self.sent_bytes += sent
 
-    def _add_ring_all_reduce_bytes(self, counts: list[float], group: Sequence[int], tensor: Tensor) -> None:
+    def _add_ring_all_reduce_bytes(
+        self, byte_counts: list[float], group: Sequence[int], tensor: Tensor
+    ) -> None:
         following = group[(group.index(self.local[0]) + 1) % len(group)]
         with self._counter_lock:
-            counts[following] += compute_ring_traffic_factor(len(group)) * tensor.nbytes
+            byte_counts[following] += compute_ring_traffic_factor(len(group)) * tensor.nbytes
 
     def _post_messages(self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages) -> Waits:
         """Start the point-to-point receives of ``inbox`` and then the sends of ``outbox``, both ``(worker,
@@ -347,7 +349,7 @@ class Processes:
         """
         if self._nccl and (like is None or like.is_cuda):
             return partial(self._run_and_time_stream_wait, run_on_side_stream(work))
-        return partial(self._waiter.join, self._background.begin(work), self._list_other_workers())
+        return partial(self._waiter.join, self._background.submit(work), self._list_other_workers())
 
     def average_(self, tensor: Tensor) -> Tensor:
         """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
@@ -409,10 +411,10 @@ class Processes:
         with self._waiter.translate_errors(self.local, -1):
             return gather(value, group)
 
-    def explain(self, error: Exception) -> PeerLost:
+    def translate_error(self, error: Exception) -> PeerLost:
         """Return an error that names the lost worker, for a failed collective of torch or the script."""
         self._notes.post_waiting_status(-1, self._list_other_workers())
-        return self._notes.explain(self._list_other_workers(), -1, describe_cause(error))
+        return self._notes.make_peer_lost_error(self._list_other_workers(), -1, describe_cause(error))
 
     def shorten_deadline(self, seconds: float) -> None:
         """Make waits for other workers time out ``seconds`` from now. NCCL waits are unaffected, since they

@@ -20,7 +20,7 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.bench.namespaces import DEVICE, Namespaces, read_host_sent_bytes
+from hf_decentral.bench.namespaces import DEVICE, NamespaceHosts, read_host_sent_bytes
 
 STEPS, LAYERS, WIDTH, SECONDS = 13, 4, 512, 0.2
 RUNS = (  # topology, averaging, and how many times as long host 1 computes
@@ -68,7 +68,7 @@ def train(topology: str, averaging: str, slowdown: int) -> None:
 
 def launch(link: str, workers: list[str]) -> int:
     """Start this script on each host, and return the worst exit status."""
-    with Namespaces([link] * len(workers)) as hosts:
+    with NamespaceHosts([link] * len(workers)) as hosts:
         torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={len(workers)}"]
         torchrun += [f"--master-addr={hosts.address(0)}", "--master-port=29500"]
         environment = os.environ | {"GLOO_SOCKET_IFNAME": DEVICE, "OMP_NUM_THREADS": "1"}

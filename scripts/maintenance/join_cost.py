@@ -22,7 +22,7 @@ from accelerate import Accelerator
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.elastic.lighthouse import serve
+from hf_decentral.elastic.lighthouse import serve_lighthouse
 
 
 def read_memory(field: str) -> int:
@@ -85,7 +85,7 @@ def main() -> None:
     torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={args.processes}"]
     command = [sys.executable, *(torchrun if args.processes > 1 else []), __file__, "--host"]
     environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-    with serve("127.0.0.1:0", heartbeat_timeout=10) as lighthouse:
+    with serve_lighthouse("127.0.0.1:0", heartbeat_timeout=10) as lighthouse:
         hosts = [subprocess.Popen([*command, lighthouse, slot], env=environment) for slot in "01"]
         sys.exit(max(abs(host.wait()) for host in hosts))
 

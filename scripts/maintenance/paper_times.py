@@ -23,8 +23,8 @@ from rich.table import Table
 from hf_decentral import files, pictures, topology
 from hf_decentral.timing.assumed import COMBINE_PASSES, STEP_PASSES, format_lognormal_spec
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.iteration import Method, simulate_step_time
-from hf_decentral.timing.measured import EQUAL_LAYERS, Measured, Piece, Work
+from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_time
+from hf_decentral.timing.measured import EQUAL_LAYERS, ClusterProfile, ModelWorkload, Piece
 
 MS = 1e-3
 A100, A40, T4 = 1555e9, 696e9, 320e9
@@ -128,7 +128,7 @@ def assign_hosts(pair: Pair) -> tuple[int, ...]:
     return tuple(host for host in range(pair.hosts) for _ in range(pair.workers_per_host))
 
 
-def build_cluster(assumed: Assumed, compute: float, size: float) -> Measured:
+def build_cluster(assumed: Assumed, compute: float, size: float) -> ClusterProfile:
     """Return the cluster for these assumptions, with ``compute`` seconds per step and ``size`` bytes."""
     pair = assumed.pair
     local = 0.0 if assumed.size is None else STEP_PASSES * size / assumed.memory
@@ -141,21 +141,23 @@ def build_cluster(assumed: Assumed, compute: float, size: float) -> Measured:
         inside_latency=5e-6,
     )
     combine = COMBINE_PASSES / STEP_PASSES * local
-    work = Work(size, local_seconds=local, combine_seconds=combine, pieces=assumed.pieces)
-    return Measured(pair.hosts * pair.workers_per_host, cluster, work)
+    work = ModelWorkload(size, local_seconds=local, combine_seconds=combine, pieces=assumed.pieces)
+    return ClusterProfile(pair.hosts * pair.workers_per_host, cluster, work)
 
 
-def build_methods(assumed: Assumed) -> tuple[Method, Method]:
+def build_methods(assumed: Assumed) -> tuple[SyncMethodSpec, SyncMethodSpec]:
     """Return the baseline and the faster method."""
     pair, hosts = assumed.pair, assign_hosts(assumed.pair)
     rounds = topology.build(assumed.sparse, len(hosts), hosts)
     if assumed.shards:  # two hosts that average with each other send one copy, as NCCL's trees do
         rounds = replace(rounds, hosts=hosts)
     bucket_bytes = math.inf if assumed.size is None else assumed.size / _BUCKETS
-    baseline = Method(rounds) if pair is GRADIENTS else Method()
+    baseline = SyncMethodSpec(rounds) if pair is GRADIENTS else SyncMethodSpec()
     if pair is AVERAGING:
-        baseline = Method(topology.build("complete", len(hosts)), bucket_bytes=bucket_bytes, order="awc")
-    return baseline, Method(rounds, bucket_bytes=bucket_bytes, order="awc")
+        baseline = SyncMethodSpec(
+            topology.build("complete", len(hosts)), bucket_bytes=bucket_bytes, order="awc"
+        )
+    return baseline, SyncMethodSpec(rounds, bucket_bytes=bucket_bytes, order="awc")
 
 
 def predict_pair(assumed: Assumed) -> Prediction:
@@ -163,7 +165,7 @@ def predict_pair(assumed: Assumed) -> Prediction:
     baseline, other = build_methods(assumed)
     target, size = assumed.pair.baseline, assumed.size
 
-    def at(free: float) -> Measured:
+    def at(free: float) -> ClusterProfile:
         return build_cluster(assumed, 1e-9, free) if size is None else build_cluster(assumed, free, size)
 
     def seconds(free: float) -> float:

@@ -408,7 +408,7 @@ def star() -> Topology:
     weights[2], weights[:, 2] = 1 / WORKERS, 1 / WORKERS
     for i in range(WORKERS):
         weights[i, i] = 1 - (weights[i].sum() - weights[i, i])
-    return Topology.cycle("star", [Round.from_matrix(weights)])
+    return Topology.from_rounds("star", [Round.from_matrix(weights)])
 
 
 def led(x: Array, m: Array, rate: Array | float, best: float, degree: float) -> Array:

@@ -182,7 +182,7 @@ def irregular() -> Topology:
         m = (generator.random((WORKERS, WORKERS)) < 0.3) | np.eye(WORKERS, dtype=bool)
         m |= np.roll(np.eye(WORKERS, dtype=bool), 1, axis=0)
         rounds.append(Round.from_matrix(torch.from_numpy(m / m.sum(0))))
-    return Topology.cycle("irregular", rounds)
+    return Topology.from_rounds("irregular", rounds)
 
 
 @pytest.mark.parametrize("order", ["atc", "awc"])

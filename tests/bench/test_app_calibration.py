@@ -13,8 +13,8 @@ import pytest
 from hf_decentral.bench import app
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.timing.iteration import Method, simulate_step_breakdown
-from hf_decentral.timing.measured import Measured, read_cluster_file
+from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
+from hf_decentral.timing.measured import ClusterProfile, read_cluster_file
 from hf_decentral.topology import build
 from tests.bench.hosts import left_by_ended, shaped
 from tests.bench.typed import run
@@ -34,7 +34,7 @@ def called(launcher: list[str], *words: str, code: int = 0) -> str:
     return done.stdout + done.stderr
 
 
-def calibrated(launcher: list[str], file: Path, *words: str) -> tuple[Measured, str]:
+def calibrated(launcher: list[str], file: Path, *words: str) -> tuple[ClusterProfile, str]:
     """What was written and what was told; this machine may be as busy as it likes."""
     output = called(launcher, "--force", "--out", str(file), *words)
     assert [item.name for item in file.parent.iterdir() if ".part" in item.name] == []
@@ -61,7 +61,7 @@ def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
     assert len(result.work.shapes) == 16 and "allreduce+int1" in output
     assert result.about["backend"] == "gloo" and result.about["messages"]["link"]
     # What it is for: both directions at once of 2 MB at 200 Mbit/s cannot be shorter than this.
-    pairs = simulate_step_breakdown(result, Method(build("ring", 2), order="awc", bucket_bytes=4e6))
+    pairs = simulate_step_breakdown(result, SyncMethodSpec(build("ring", 2), order="awc", bucket_bytes=4e6))
     assert pairs.step_seconds > 0.08
     assert not left_by_ended()
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from hf_decentral.bench.calibrate import measure_communication_overheads, shrink_workload
+from hf_decentral.bench.calibrate import measure_communication_overheads, shrink_emulated_workload
 from hf_decentral.bench.models import WorkerContext
 from hf_decentral.bench.settings import WorkloadSettings
-from hf_decentral.bench.variants import Variant
+from hf_decentral.bench.variants import BenchmarkVariant
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.measured import Measured, Work
+from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
 from tests.processes import run
 
 PREDICTED = 0.05
@@ -27,10 +27,10 @@ PARAMETERS = 64 * 1024  # bytes: next to nothing on the wire
 class Timed:
     """Takes as long as was predicted, and what its variant is to add."""
 
-    def __init__(self, variant: Variant) -> None:
+    def __init__(self, variant: BenchmarkVariant) -> None:
         self._seconds = PREDICTED + LONGER[variant.name]
 
-    def time_steps(self, first: int, warmup: int, count: int) -> tuple[float, None]:
+    def time_steps(self, first_step: int, warmup: int, count: int) -> tuple[float, None]:
         return self._seconds, None
 
     def close(self) -> None:
@@ -38,7 +38,7 @@ class Timed:
 
 
 def longer(rank: int, hosts: tuple[int, ...]) -> dict[str, float]:
-    measured = Measured(len(hosts), Cluster(str(PREDICTED), hosts=hosts), Work(PARAMETERS))
+    measured = ClusterProfile(len(hosts), Cluster(str(PREDICTED), hosts=hosts), ModelWorkload(PARAMETERS))
     return measure_communication_overheads(
         measured, Timed, WorkerContext(rank, len(hosts)), 1.0, lambda what: None
     )
@@ -70,11 +70,11 @@ def test_overheads_are_measured_per_copy_sent(hosts: tuple[int, ...], expected: 
 
 
 def test_a_smaller_workload_takes_a_share_of_the_bytes_and_of_the_time():
-    measured = Measured(2, Cluster("0.2", slow={1: 3.0}), Work(4e6))
+    measured = ClusterProfile(2, Cluster("0.2", slow={1: 3.0}), ModelWorkload(4e6))
     for settings, worker, seconds in (
         (WorkloadSettings(model="gpt2-nano"), 0, 0.05),
         (WorkloadSettings(model="gpt2-nano"), 1, 0.15),
         (WorkloadSettings(step_seconds=0.1, slow_worker="1=3"), 1, 0.025),
     ):
-        less = shrink_workload(settings, measured, worker, 0.25)
+        less = shrink_emulated_workload(settings, measured, worker, 0.25)
         assert less.step_seconds == pytest.approx(seconds) and less.parameter_bytes == 1e6

@@ -9,20 +9,20 @@ import pytest
 from hf_decentral.bench.calibrate_report import find_noisy_measurements, find_slow_hosts, get_load_per_core
 from hf_decentral.timing.describe import describe_cluster
 from hf_decentral.timing.measured import LinkEstimate, LinkProbeResult
-from hf_decentral.timing.timers import StepSummary
+from hf_decentral.timing.timers import StepTimeSummary
 
 QUIET = [0.1] * 2
 
 
-def worker(*seconds: float) -> StepSummary:
-    return StepSummary(seconds, (0.001,) * len(seconds), 0.3, ((1.0, 4_000_000),), 4_000_000)
+def worker(*seconds: float) -> StepTimeSummary:
+    return StepTimeSummary(seconds, (0.001,) * len(seconds), 0.3, ((1.0, 4_000_000),), 4_000_000)
 
 
 def link(spread: float, rates: tuple[float, ...] = (2e8, 2e8)) -> LinkEstimate:
     return LinkEstimate(min(rates), 1e-3, spread, rates, ())
 
 
-def told(steps: list[StepSummary], probed: LinkProbeResult, loads: list[float] = QUIET) -> list[str]:
+def told(steps: list[StepTimeSummary], probed: LinkProbeResult, loads: list[float] = QUIET) -> list[str]:
     return find_noisy_measurements(steps, probed, describe_cluster(steps, probed), loads)
 
 

@@ -25,7 +25,7 @@ def test_its_commands_are_valid():
         words = shlex.split(block.replace("\\\n", " "))
         start = words.index("bench") if "bench" in words else words.index("scripts/benchmark.py")
         settings = read("bench", words[start + 1 :])
-        assert parse_variants(settings.names, 4)
+        assert parse_variants(settings.variant_names, 4)
         assert settings.step_seconds or settings.model in MODELS
 
 

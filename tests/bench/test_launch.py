@@ -39,9 +39,9 @@ time.sleep(600)
 DRIVE = """
 import sys
 from hf_decentral.bench import launch
-from hf_decentral.bench.namespaces import Namespaces
+from hf_decentral.bench.namespaces import NamespaceHosts
 work = "import os, sys, time; open(os.path.join(sys.argv[1], str(os.getpid())), 'w'); time.sleep(600)"
-with launch.exit_on_signals(), Namespaces(["1gbit", "1gbit"]) as hosts:
+with launch.exit_on_signals(), NamespaceHosts(["1gbit", "1gbit"]) as hosts:
     launch.run(hosts, 1, [sys.executable, "-c", work, sys.argv[1]])
 """
 

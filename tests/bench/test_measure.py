@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import torch.distributed as dist
 
-from hf_decentral.bench.measure import BenchmarkRunner, BlockSample
+from hf_decentral.bench.measure import BenchmarkRunner, StepBlockTiming
 from hf_decentral.bench.models import WorkerContext
 from hf_decentral.bench.settings import BenchmarkSettings
 from tests.processes import run
@@ -21,11 +21,11 @@ SETTINGS = BenchmarkSettings(
 BLOCKS = 2
 
 
-def benched(rank: int, workers: int, keep: bool) -> tuple[dict[str, list[BlockSample]], dict, dict, int]:
+def benched(rank: int, workers: int, keep: bool) -> tuple[dict[str, list[StepBlockTiming]], dict, dict, int]:
     bench = BenchmarkRunner(SETTINGS, WorkerContext(rank, workers, machine=workers))
     if not keep:
         bench._all_models_fit_in_memory = lambda: False  # type: ignore[method-assign]
-    bench.tune_ddp_bucket()
+    bench.tune_ddp_bucket_size()
     bench.measure_memory()
     for number in range(BLOCKS):
         bench.time_all_variants_once(number)

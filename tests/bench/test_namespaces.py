@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from hf_decentral.bench import launch, namespaces
-from hf_decentral.bench.namespaces import Namespaces, UserNamespaces
+from hf_decentral.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts
 from hf_decentral.errors import LaunchError, SettingsError
 from tests.bench.hosts import left_by, shaped
 
@@ -37,7 +37,7 @@ def told(*words: str) -> str:
 
 @shaped
 def test_hosts_reach_each_other_at_their_rates_and_count_what_they_send():
-    with Namespaces(["100mbit", "50mbit"]) as network:
+    with NamespaceHosts(["100mbit", "50mbit"]) as network:
         take = subprocess.Popen(
             network.wrap_command(1, [sys.executable, "-c", SEND, "take"]), stdout=subprocess.PIPE, text=True
         )
@@ -59,7 +59,7 @@ def test_hosts_in_a_user_namespace_are_shaped_and_leave_nothing():
     if subprocess.run(probe, shell=True, capture_output=True).returncode:
         pytest.skip("needs user namespaces and iproute2")
     before = set(psutil.Process().children())
-    with UserNamespaces(["100mbit", "50mbit"]) as hosts:
+    with RootlessNamespaceHosts(["100mbit", "50mbit"]) as hosts:
         command = hosts.wrap_command(1, [sys.executable, "-c", SEND, "take"])
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as receiver:
             try:
@@ -79,7 +79,7 @@ def test_nothing_stays_after_an_error():
     results: list[str] = []
 
     def broken() -> None:
-        with Namespaces(["1gbit"] * 2):
+        with NamespaceHosts(["1gbit"] * 2):
             results.extend(left_by(os.getpid()))
             raise ZeroDivisionError
 
@@ -95,7 +95,7 @@ def test_a_failed_setup_is_cleaned_up(monkeypatch: pytest.MonkeyPatch):
         return ("tc", "qdisc", "add", "dev", device, "root", "nonsense")
 
     monkeypatch.setattr(namespaces, "_make_rate_limit_command", refuse)
-    with pytest.raises(LaunchError, match="nonsense"), Namespaces(["1gbit"] * 2):
+    with pytest.raises(LaunchError, match="nonsense"), NamespaceHosts(["1gbit"] * 2):
         pass
     assert not left_by(os.getpid())
 
@@ -108,7 +108,7 @@ def test_only_stale_namespaces_are_removed():
         told("ip", "netns", "add", f"hfd{ended.pid}n0")
         told("ip", "link", "add", f"hfd{ended.pid}b", "type", "bridge")
         told("ip", "link", "add", "hfdother", "type", "bridge")  # not a name of ours
-        with Namespaces(["1gbit"]):
+        with NamespaceHosts(["1gbit"]):
             assert not left_by(ended.pid)
             assert "hfdother" in os.listdir("/sys/class/net")
             assert namespaces.remove_stale_namespaces() == []
@@ -120,15 +120,15 @@ def test_only_stale_namespaces_are_removed():
 @shaped
 def test_two_at_once_have_networks_of_their_own():
     ask = (
-        "from hf_decentral.bench.namespaces import Namespaces, UserNamespaces\n"
-        "with Namespaces(['1gbit']) as made: print(made.address(0), flush=True); input()"
+        "from hf_decentral.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts\n"
+        "with NamespaceHosts(['1gbit']) as made: print(made.address(0), flush=True); input()"
     )
     with subprocess.Popen(
         [sys.executable, "-c", ask], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as other:
         assert other.stdout is not None and other.stdin is not None
         address = other.stdout.readline().strip()
-        with Namespaces(["1gbit"]) as network:
+        with NamespaceHosts(["1gbit"]) as network:
             assert left_by(other.pid)
             assert address and address.rpartition(".")[0] != network.address(0).rpartition(".")[0]
         assert left_by(other.pid)
@@ -139,7 +139,7 @@ def test_two_at_once_have_networks_of_their_own():
 
 
 def test_addresses_are_private_and_differ():
-    network = Namespaces(["1gbit"] * namespaces.MAX_HOSTS)
+    network = NamespaceHosts(["1gbit"] * namespaces.MAX_HOSTS)
     outcome = {network.address(host) for host in range(network.hosts)}
     assert len(outcome) == network.hosts
     assert all(address.startswith("10.") and int(address.split(".")[3]) < 255 for address in outcome)
@@ -151,24 +151,24 @@ def test_names_fit_into_a_device():
 
 def test_a_rate_that_is_none():
     with pytest.raises(SettingsError, match="200mbit"):
-        Namespaces(["1gbit", "quick"])
+        NamespaceHosts(["1gbit", "quick"])
 
 
 def test_without_iproute2(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(LaunchError, match="iproute2"):
-        Namespaces(["1gbit"]).__enter__()
+        NamespaceHosts(["1gbit"]).__enter__()
     (tmp_path / "ip").write_text("#!/bin/sh\n")
     (tmp_path / "ip").chmod(0o755)
     with pytest.raises(LaunchError, match="'tc' was not found"):
-        Namespaces(["1gbit"]).__enter__()
+        NamespaceHosts(["1gbit"]).__enter__()
 
 
 def test_without_root(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(LaunchError, match="--link none"):
-        Namespaces(["1gbit"]).__enter__()
+        NamespaceHosts(["1gbit"]).__enter__()
 
 
 ECHO = """
@@ -190,7 +190,7 @@ else:
 
 @shaped
 def test_links_have_their_latency_and_nccl_sees_separate_hosts(capfd):
-    with Namespaces(["100mbit"] * 2, latency=0.05) as hosts:
+    with NamespaceHosts(["100mbit"] * 2, latency=0.05) as hosts:
         launch.run_workers(hosts, 1, [sys.executable, "-c", ECHO])
     round_trip, first, second, interface = capfd.readouterr().out.split()
     assert float(round_trip) >= 0.1  # load can only add to it

@@ -62,14 +62,14 @@ def whole(model: torch.nn.Module) -> list[float]:
 
 def trained(rank: int, names: tuple[str, ...], each: int = 1) -> dict[str, list[float]]:
     """Parameters of a model of one matrix and one bias after some steps, under each variant."""
-    from hf_decentral.bench.variants import VariantInputs
+    from hf_decentral.bench.variants import VariantBuilderInputs
 
     values = {}
     for name in names:
         variant = parse_variant(name)
         torch.manual_seed(0)
         model = torch.nn.Linear(8, 6)
-        setup = VariantInputs(
+        setup = VariantBuilderInputs(
             model, lambda params: torch.optim.SGD(params, lr=0.1), variant.argument, each, 2 * each
         )
         loop = variant.entry.make(setup)

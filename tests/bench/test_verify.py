@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from hf_decentral.bench.models import WorkerContext
-from hf_decentral.bench.verify import CASES, COMPILED, NO_COMPILER, verify
+from hf_decentral.bench.verify import CASES, COMPILED, NO_COMPILER, run_accuracy_checks
 from hf_decentral.codecs import quantizer
 from hf_decentral.engine import reduction
 from tests.processes import run
@@ -32,7 +32,7 @@ def verified(rank, broken):
         dist.all_reduce = lambda tensor, **options: reduce(
             tensor.copy_(damaged(tensor)) if options else tensor, **options
         )
-    return verify(WorkerContext(rank, dist.get_world_size()))
+    return run_accuracy_checks(WorkerContext(rank, dist.get_world_size()))
 
 
 def test_four_workers_pass():
@@ -54,7 +54,9 @@ def verify_fsdp_on_streams(world):
             patch.object(torch.cuda, "_sleep", lambda cycles: delayed.append(gpu.current is not gpu.main)),
         ):
             gpu.main_guards = False  # FSDP2's stream takes the next buffer without waiting for the main one
-            passed, report = verify(world, {name: case for name, case in CASES.items() if "FSDP2" in name})
+            passed, report = run_accuracy_checks(
+                world, {name: case for name, case in CASES.items() if "FSDP2" in name}
+            )
     assert delayed and all(delayed)
     return passed, report
 
@@ -67,13 +69,13 @@ def verify_faults(rank):
     ):
         results["not recorded"] = verify_fsdp_on_streams(world)
     with patch.object(torch, "compile", partial(torch.compile, backend="eager")):  # inductor takes a minute
-        results["compiled"] = verify(world, COMPILED)
+        results["compiled"] = run_accuracy_checks(world, COMPILED)
     reduction._compile_quantizer.cache_clear()
     if rank:
         quantizer._without_compiler.add(torch.device("cpu"))
     else:
         reduction._compile_quantizer = lambda *_: True
-    return results | {"no compiler": verify(world, COMPILED)}
+    return results | {"no compiler": run_accuracy_checks(world, COMPILED)}
 
 
 @pytest.fixture(scope="module")

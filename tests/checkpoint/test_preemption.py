@@ -174,7 +174,7 @@ def test_loader_processes_accumulation_epoch_ends_and_own_handlers(tmp_path):
 
 def _second_signal(rank):
     default_handlers()
-    deferred = signals.DeferredSignals()
+    deferred = signals.DeferredSignalHandler()
 
     def press():
         os.kill(os.getpid(), signal.SIGINT)

@@ -91,7 +91,7 @@ def _second_host_fails(rank: int, folder: str, in_place: bool) -> tuple[str, str
         except CheckpointError as error:
             text = str(error)
     gather(None)
-    verify_files(target, ("part",), first=True)
+    verify_files(target, ("part",), is_local_main=True)
     return text, (target / "part").read_text(), os.listdir(target.parent)
 
 
@@ -166,5 +166,5 @@ def test_a_kill_in_the_middle_of_writing_in_place(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == [".checkpoint.former", "checkpoint"]
     with pytest.raises(CheckpointError, match="not allowed"):
         begun().run_on_all_ranks(_fails)
-    verify_files(first.path, ("part",), first=True)
+    verify_files(first.path, ("part",), is_local_main=True)
     assert (first.path / "part").read_text() == "first" and os.listdir(tmp_path) == ["checkpoint"]

@@ -66,7 +66,7 @@ def test_a_killed_rewrite_is_kept_only_if_every_disk_committed_it(tmp_path, comm
                 saving._commit({})
         gather(None)
         found = directory.find_latest()
-        directory.recover(rank, gather)
+        directory.restore_backups(rank, gather)
         latest = directory.find_latest_on_all_ranks(gather)
         return found == latest, (latest / str(rank)).read_text(), os.listdir(directory.root)
 

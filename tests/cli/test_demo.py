@@ -22,7 +22,7 @@ from hf_decentral.bench.launch import LoopbackHosts
 from hf_decentral.cli import demo, report
 from hf_decentral.errors import DataError, LaunchError, SettingsError
 from hf_decentral.experiments.catalog import find_bundled_file
-from hf_decentral.experiments.compare import compare, describe_outcomes, time_to_loss
+from hf_decentral.experiments.compare import add_time_to_baseline_loss, describe_outcomes, time_to_loss
 from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.plots import plot_comparison
 from hf_decentral.experiments.results import FinishedRun, read_last_step, read_run
@@ -122,7 +122,7 @@ def test_the_verdict_compares_finished_runs():
         run("level", [5.0, 4.0003]),
         run("better", [3.9, 3.5, 3.0], steps=9),
     ]
-    compare(runs)
+    add_time_to_baseline_loss(runs)
     assert [run.summary["seconds_to_baseline_loss"] for run in runs] == [30.0, 40.0, None, None, 10.0]
     assert describe_outcomes(runs) == [
         "better ends 25.0 % below base's loss in the same time, with 9 steps instead of 3",
@@ -141,7 +141,7 @@ def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypa
     monkeypatch.setattr(pictures, "save", lambda figure, path: drawn.append(figure))
     runs = [run("base", [6.0, 4.0], topology="allreduce")]
     runs += [run(name, [5.0, 3.9], topology="aer", averaging="int4") for name in ("one", "two")]
-    compare(runs)
+    add_time_to_baseline_loss(runs)
     plot_comparison(runs, tmp_path / "a.png", "somewhere")
     (figure,) = drawn
     assert figure.get_suptitle() == "one ends 2.5 % below base's loss in the same time"
@@ -171,10 +171,10 @@ def test_the_models_load(finished: Path):
 
 def test_report_reads_the_same_runs(finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     folders = [finished / topology for topology in FOLDERS]
-    report.Report(folders, png=tmp_path / "a.png").run()
+    report.ReportCommand(folders, png=tmp_path / "a.png").run()
     output = capsys.readouterr().out
     assert all(word in output for word in (*FOLDERS, "learning rate", "–"))
-    report.Report([finished], json=tmp_path / "a.json").run()
+    report.ReportCommand([finished], json=tmp_path / "a.json").run()
     assert json.loads((tmp_path / "a.json").read_text()) == json.loads((finished / "demo.json").read_text())
     assert (tmp_path / "a.png").stat().st_size > 5000
 
@@ -217,17 +217,17 @@ def test_ctrl_c_leaves_no_process_behind(tmp_path: Path):
 def test_nonsense_is_refused(tmp_path: Path):
     for flag in ("steps", "seconds", "workers", "seed"):
         with pytest.raises(SettingsError, match=f"--{flag}"):
-            demo.Demo(**{flag: -1}, output_dir=tmp_path / "never").run()
+            demo.DemoCommand(**{flag: -1}, output_dir=tmp_path / "never").run()
     assert not (tmp_path / "never").exists()
 
 
 def test_the_demo_gives_equal_time_unless_steps_are_named(monkeypatch: pytest.MonkeyPatch):
     flags = []
     monkeypatch.setattr(
-        demo.ExperimentRunner, "run", lambda self: flags.append(self.experiment.jobs()[0].flags)
+        demo.ExperimentRunner, "run", lambda self: flags.append(self.experiment.list_jobs()[0].flags)
     )
     for given in ({}, {"seconds": 7}, {"steps": 6}):
-        demo.Demo(**given).run()
+        demo.DemoCommand(**given).run()
     assert [each.get("max_seconds") for each in flags] == [demo.DEFAULT_SECONDS, 7, None]
 
 
@@ -239,7 +239,7 @@ def test_files_are_found_in_a_clone_and_their_lack_is_reported():
 
 def test_settings_of_the_caller_do_not_reach_the_runs(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("DECENTRAL_TOPOLOGY", "ring")
-    words = LocalLauncher(2).command(["script.py"])
+    words = LocalLauncher(2).build_command(["script.py"])
     assert "--unset=DECENTRAL_TOPOLOGY" in words
 
 
@@ -261,7 +261,7 @@ def test_a_line_half_written_is_no_step(tmp_path: Path):
 
 def test_a_picture_that_cannot_be_written(tmp_path: Path):
     runs = [run("x", [2.0])]
-    compare(runs)
+    add_time_to_baseline_loss(runs)
     with pytest.raises(SettingsError, match="cannot be written"):
         plot_comparison(runs, tmp_path / "a.nosuchkind")
 

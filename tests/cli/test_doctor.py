@@ -13,7 +13,7 @@ import pytest
 
 from hf_decentral.bench import doctor
 from hf_decentral.bench.doctor import CheckResult
-from hf_decentral.cli.doctor import Doctor
+from hf_decentral.cli.doctor import DoctorCommand
 from hf_decentral.errors import SettingsError
 from tests.warm import PYTHON
 
@@ -102,7 +102,7 @@ def test_a_result_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(doctor, "CHECKS", ())
     (tmp_path / "file").write_text("")
     with pytest.raises(SettingsError, match="cannot be written"):
-        Doctor(json=tmp_path / "file" / "x.json").run()
+        DoctorCommand(json=tmp_path / "file" / "x.json").run()
 
 
 @pytest.mark.parametrize("config", CONFIGS, ids=lambda path: path.stem)
@@ -144,7 +144,7 @@ def test_an_unknown_interface():
 @pytest.mark.processes
 def test_an_exchange_that_cannot_work(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(doctor.sys, "executable", PYTHON)
-    check = only(doctor.check_exchange({**clean(), "GLOO_SOCKET_IFNAME": "nowhere0"}))
+    check = only(doctor.check_worker_communication({**clean(), "GLOO_SOCKET_IFNAME": "nowhere0"}))
     assert check.status == "fail"
     assert check.found
 

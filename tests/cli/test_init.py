@@ -30,7 +30,7 @@ def test_it_copies_what_the_suggested_command_needs(tmp_path, monkeypatch, insta
 
 
 def test_research_scripts_are_copied_on_request(tmp_path):
-    init.Init(tmp_path).run()
+    init.InitCommand(tmp_path).run()
     copied = {path.name for path in (tmp_path / "scripts").iterdir()}
     assert copied == {
         "pretrain_gpt2.py",
@@ -41,23 +41,23 @@ def test_research_scripts_are_copied_on_request(tmp_path):
         "examples",
     }
     assert [path.name for path in (tmp_path / "scripts/examples").iterdir()] == ["train.py"]  # the tutorial's
-    init.Init(tmp_path, all=True).run()
+    init.InitCommand(tmp_path, all=True).run()
     for name in ("fault_drill.py", "examples/gan.py", "plans/codecs.yaml"):
         assert (tmp_path / "scripts" / name).is_file()
     assert not [*tmp_path.rglob("check_planner.py")]
     (tmp_path / "scripts/fault_drill.py").write_text("old")
-    init.Init(tmp_path, force=True).run()
+    init.InitCommand(tmp_path, force=True).run()
     assert (tmp_path / "scripts/fault_drill.py").read_text() != "old"
 
 
 def test_edits_survive_unless_forced(tmp_path, capsys):
-    init.Init(tmp_path).run()
+    init.InitCommand(tmp_path).run()
     (tmp_path / CONFIG).write_text("mine")
-    init.Init(tmp_path).run()
+    init.InitCommand(tmp_path).run()
     assert (
         tmp_path / CONFIG
     ).read_text() == "mine" and f"your version of {CONFIG}" in capsys.readouterr().out
-    init.Init(tmp_path, force=True).run()
+    init.InitCommand(tmp_path, force=True).run()
     assert (tmp_path / CONFIG).read_bytes() == (ROOT / CONFIG).read_bytes()
     with pytest.raises(SettingsError, match="is a file"):
-        init.Init(tmp_path / CONFIG).run()
+        init.InitCommand(tmp_path / CONFIG).run()

@@ -168,7 +168,9 @@ def test_a_single_host(typed):
 
 def test_curves(typed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     png, drawn, save = tmp_path / "curves.png", [], pictures.save
-    monkeypatch.setattr("hf_decentral.timing.planning.predict_scaling", partial(predict_scaling, most=16))
+    monkeypatch.setattr(
+        "hf_decentral.timing.planning.predict_scaling", partial(predict_scaling, max_hosts=16)
+    )
     monkeypatch.setattr(pictures, "save", lambda figure, path: drawn.append(figure) or save(figure, path))
     code, _, _ = typed(*ASSUMED, "--topology", "aer,every(8, ring)", "--png", str(png))
     assert code == 0

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from hf_decentral.cli import main
-from hf_decentral.cli.simulate import Simulate
+from hf_decentral.cli.simulate import SimulateCommand
 from hf_decentral.simulator import plots
-from hf_decentral.simulator.sweep import RunStore, SweepRunner
+from hf_decentral.simulator.sweep import SweepRunner, SweepRunStore
 from tests.warm import PYTHON
 
 Typed = Callable[..., tuple[int, str, str]]
@@ -99,7 +99,7 @@ def test_table_plots_and_json(typed: Typed):
 def test_settings_reach_the_runs(tmp_path: Path):
     def only(**changes: Any) -> dict[str, Any]:
         values = {"algorithms": "dpsgd", "workers": "4", "dim": 5, "steps": 6, **changes}
-        (product,) = SweepRunner(Simulate(**values), RunStore(tmp_path)).run().runs
+        (product,) = SweepRunner(SimulateCommand(**values), SweepRunStore(tmp_path)).run().runs
         return product
 
     plain = only()

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
-from hf_decentral.elastic.lighthouse import serve
+from hf_decentral.elastic.lighthouse import serve_lighthouse
 from tests import processes
 
 
@@ -22,7 +22,10 @@ def _host(rank, function, args):
         del os.environ[name]
     with ExitStack() as stack:
         if rank == 0:
-            store.set("lighthouse", stack.enter_context(serve("127.0.0.1:0", heartbeat_timeout=heartbeat)))
+            store.set(
+                "lighthouse",
+                stack.enter_context(serve_lighthouse("127.0.0.1:0", heartbeat_timeout=heartbeat)),
+            )
         os.environ.update(
             DECENTRAL_LIGHTHOUSE=store.get("lighthouse").decode(),
             DECENTRAL_SLOT=str(rank % 3),

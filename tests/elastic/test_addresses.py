@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from hf_decentral.bench.drill.cluster import _PartitionableNetwork
-from hf_decentral.elastic.lighthouse import serve
+from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import LaunchError
 from tests import processes
 from tests.elastic.test_training import Model, prepared, take_step, weights
@@ -41,7 +41,7 @@ def _host(rank, namespaces, first_address):
         assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
     with ExitStack() as stack:
         for port in (29510, 29511) if rank == 0 else ():
-            stack.enter_context(serve(f"0.0.0.0:{port}", heartbeat_timeout=8))
+            stack.enter_context(serve_lighthouse(f"0.0.0.0:{port}", heartbeat_timeout=8))
         address = first_address if rank else "127.0.0.1"
         results = [train(rank, f"{address}:29510", 60)]
         if rank:
@@ -59,7 +59,7 @@ def _host(rank, namespaces, first_address):
 @pytest.mark.processes
 def test_a_host_on_loopback_moves_to_the_network_of_the_others_or_is_refused_alone():
     with _PartitionableNetwork(["1gbit"] * 3) as network:
-        paths = [network.path(host) for host in range(3)]
+        paths = [network.get_namespace_path(host) for host in range(3)]
         (first,), (second, one), (third, other) = processes.run(
             3, _host, paths, network.address(0), timeout=150
         )

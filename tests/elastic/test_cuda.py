@@ -17,8 +17,8 @@ from torch.utils._python_dispatch import _disable_current_modes
 from hf_decentral import topology
 from hf_decentral.elastic import gossip
 from hf_decentral.elastic.gradient_mean import GradientAverager, HostScalars
-from hf_decentral.elastic.group import Group
-from hf_decentral.elastic.staging import CudaStaging
+from hf_decentral.elastic.group import HostGroup
+from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.transport.background import BackgroundThread
 from tests import streams
 from tests.processes import run
@@ -33,7 +33,12 @@ MUTANTS = {
 @contextmanager
 def inline_threads_on_a_gpu():
     with streams.stand_in_gpu() as gpu, ExitStack() as stack:
-        host, book, empty, post = streams.Stream(gpu), gpu._book, torch.empty, Group.post
+        host, book, empty, post = (
+            streams.Stream(gpu),
+            gpu._book,
+            torch.empty,
+            HostGroup.post_sends_and_receives,
+        )
         gpu.pinned, gpu.sent_from, gpu.main_places = set(), [], set()
 
         def book_after_host(stream, read, written):
@@ -61,8 +66,8 @@ def inline_threads_on_a_gpu():
         for owner, name, value in (
             (gpu, "_book", book_after_host),
             (torch, "empty", pinned_empty),
-            (Group, "post", post_from_host),
-            (BackgroundThread, "begin", run_now),
+            (HostGroup, "post_sends_and_receives", post_from_host),
+            (BackgroundThread, "submit", run_now),
             (streams.Event, "synchronize", lambda event: host.follow(event)),
         ):
             stack.enter_context(patch.object(owner, name, value, create=True))
@@ -81,7 +86,10 @@ def exchange(group, case, gpu):
             gpu.main_places.clear()
         if case == "gossip":
             own = model.weight.grad.flatten().clone()
-            result = gossip._exchange_weights(group, topology.build("ring", 2)(0), own, CudaStaging(own)) + 0
+            result = (
+                gossip._exchange_weights(group, topology.build("ring", 2)(0), own, PinnedMemoryStager(own))
+                + 0
+            )
             continue
         with patch.object(GradientAverager, "_gather_scalars_and_grad_flags", lambda *_: iter(())):
             for job in mean.finish(HostScalars(0, 0, 0)):
@@ -92,7 +100,7 @@ def exchange(group, case, gpu):
 
 def on_both_devices(rank):
     store = dist.distributed_c10d._get_default_store().underlying_store
-    group = Group(rank, 2, 60)
+    group = HostGroup(rank, 2, 60)
     group.connect(f"127.0.0.1:{store.port}", "group", "127.0.0.1")
     seen = {}
     for case in CASES:
@@ -104,7 +112,7 @@ def on_both_devices(rank):
     for name, method in MUTANTS.items():
         skips_wait = method == "_synchronize_side_stream"
         mutant = lambda self: nullcontext() if skips_wait else torch.cuda.stream(self._stream)  # noqa: E731, B023
-        with inline_threads_on_a_gpu() as gpu, patch.object(CudaStaging, method, mutant):
+        with inline_threads_on_a_gpu() as gpu, patch.object(PinnedMemoryStager, method, mutant):
             exchange(group, "int4", gpu)
         seen[name] = gpu.races
     return seen

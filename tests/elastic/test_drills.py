@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from hf_decentral.bench.drill.plan import Drill, Fault
+from hf_decentral.bench.drill.plan import Fault, FaultDrillSettings
 from hf_decentral.bench.drill.runner import run_drill
 from hf_decentral.errors import SettingsError
 from tests import warm
@@ -26,7 +26,9 @@ def warm_hosts(monkeypatch):
 
 def drill(*faults, **settings):
     settings = {"steps": 20, "sleep": 0.0, "comm_timeout": 90.0, "heartbeat_timeout": 8.0, **settings}
-    result = run_drill(Drill(faults=[Fault.parse(*fault.split()) for fault in faults], **settings))
+    result = run_drill(
+        FaultDrillSettings(faults=[Fault.parse(*fault.split()) for fault in faults], **settings)
+    )
     assert not [event["message"] for event in result["events"] if event["event"] == "failed"]
     assert {host["steps"] for host in result["finished"]} == {20}
     assert len({host["checksum"] for host in result["finished"]}) == 1
@@ -56,4 +58,4 @@ def test_gossip_survives_a_host_and_then_the_lighthouse():
 @pytest.mark.parametrize("text", ["3@5", "0@30", "0", "x@1"])
 def test_a_fault_that_cannot_happen_is_refused(text):
     with pytest.raises(SettingsError, match="--kill"):
-        run_drill(Drill(faults=[Fault.parse("kill", text)]))
+        run_drill(FaultDrillSettings(faults=[Fault.parse("kill", text)]))

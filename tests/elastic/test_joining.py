@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from hf_decentral.elastic import transfer
-from hf_decentral.elastic.group import GroupBroken
+from hf_decentral.elastic.group import GroupBrokenError
 from hf_decentral.errors import CheckpointError, LaunchError, MismatchError
 from tests.elastic import hosts
 from tests.elastic.test_training import Model, prepared, take_step, weights
@@ -77,8 +77,11 @@ def _fail_to_join(host, store):
     with pytest.raises(CheckpointError):
         model.state_dict()
     host = prepared(Model(2), "allreduce")
-    fill = Mock(side_effect=GroupBroken("connection reset"))
-    with patch.object(transfer._ChunkReceiver, "fill", fill), pytest.raises(LaunchError, match="3 times"):
+    fill = Mock(side_effect=GroupBrokenError("connection reset"))
+    with (
+        patch.object(transfer._ChunkReceiver, "receive_into", fill),
+        pytest.raises(LaunchError, match="3 times"),
+    ):
         train(host, store)
     assert 1 <= fill.call_count <= 2, "the failure of the slot's earlier launch counts too"
     store.set("forgive", "")
@@ -88,7 +91,7 @@ def _fail_to_join(host, store):
 
 
 def _join_and_fail_to_exchange(host, store):
-    membership, fail = host[0].elastic._membership, Mock(side_effect=GroupBroken("no large packets"))
+    membership, fail = host[0].elastic._membership, Mock(side_effect=GroupBrokenError("no large packets"))
     failing = patch.object(
         membership,
         "run_collective_with_retry",
@@ -100,7 +103,7 @@ def _join_and_fail_to_exchange(host, store):
 
 def _stall_and_compile(host, store):
     plugin = host[0]
-    fill, stalls = transfer._ChunkReceiver.fill, []
+    fill, stalls = transfer._ChunkReceiver.receive_into, []
 
     def others():
         return [other for other in plugin.elastic._membership._monitor.hosts if other.slot != 2]
@@ -122,7 +125,7 @@ def _stall_and_compile(host, store):
 
     store.set("deadline", "3")
     set_deadline(plugin, 3)
-    with patch.object(transfer._ChunkReceiver, "fill", stall_once):
+    with patch.object(transfer._ChunkReceiver, "receive_into", stall_once):
         assert train(host, store, compile_once) and stalls
 
 

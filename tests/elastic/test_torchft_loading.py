@@ -13,8 +13,8 @@ from hf_decentral.errors import LaunchError
 WITHOUT_OPENTELEMETRY = """
 import sys
 sys.modules["opentelemetry"] = None
-from hf_decentral.elastic.lighthouse import serve
-with serve("127.0.0.1:0", 1.0) as address:
+from hf_decentral.elastic.lighthouse import serve_lighthouse
+with serve_lighthouse("127.0.0.1:0", 1.0) as address:
     print(address, "torchft" in sys.modules)
 """
 

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.elastic.group import GroupBroken
+from hf_decentral.elastic.group import GroupBrokenError
 from hf_decentral.elastic.quorum import list_hosts_ready_to_join
 from hf_decentral.errors import DecentralizedError, LeftBehind, ParameterError
 from tests.elastic import hosts
@@ -63,7 +63,7 @@ def miss_the_end_of_the_next_barrier(group, store):
     def barrier(*args):
         type(group).barrier(group, *args)
         store.wait(["0 took 2", "2 took 2"])
-        raise GroupBroken("connection reset")
+        raise GroupBrokenError("connection reset")
 
     group.barrier = barrier
 

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves
 from transformers.optimization import Adafactor
 
 from hf_decentral.elastic import chunks, transfer
-from hf_decentral.elastic.group import Group, GroupBroken, open_store
+from hf_decentral.elastic.group import GroupBrokenError, HostGroup, open_store
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.errors import CheckpointError, MismatchError
 from hf_decentral.transport import messages
@@ -32,7 +32,7 @@ def carry(donor, *joiners, num_idle=0, timeout=60, around=lambda rank, work: wor
     """Return the bytes that the donor sent; raise a joiner's error before the donor's."""
     _store, address = open_store("127.0.0.1")
     ranks, size = range(1, 1 + len(joiners)), 1 + len(joiners) + num_idle
-    groups = [Group(rank, size, 60) for rank in range(size)]
+    groups = [HostGroup(rank, size, 60) for rank in range(size)]
 
     def run(rank):
         (group := groups[rank]).connect(address, "test", "127.0.0.1")
@@ -44,9 +44,9 @@ def carry(donor, *joiners, num_idle=0, timeout=60, around=lambda rank, work: wor
         try:
             if rank == 0:
                 around(rank, partial(transfer.send_state, channel, ranks, donor))
-                channel.notify_idle_hosts(done=True)
+                channel.notify_idle_hosts(is_done=True)
             elif rank in ranks:
-                with joiners[rank - 1].joining():
+                with joiners[rank - 1].guard_partial_load():
                     around(rank, partial(transfer.receive_state, channel, 0, joiners[rank - 1]))
             else:
                 channel.wait_for_transfer_end(0)
@@ -134,16 +134,16 @@ def test_a_state_that_does_not_fit_changes_nothing():
 
 
 def test_half_a_state_is_neither_saved_nor_sent_until_a_whole_one_arrives(monkeypatch):
-    donor, joiner, fill = host_of(steps=3), host_of(), transfer._ChunkReceiver.fill
+    donor, joiner, fill = host_of(steps=3), host_of(), transfer._ChunkReceiver.receive_into
 
     def lose_the_last_weights(receiver, tensors, total):
         if tensors and tensors[0] is joiner.model[0].weight:
-            raise GroupBroken("connection reset")
+            raise GroupBrokenError("connection reset")
         fill(receiver, tensors, total)
 
     with monkeypatch.context() as patch:
-        patch.setattr(transfer._ChunkReceiver, "fill", lose_the_last_weights)
-        with pytest.raises(GroupBroken, match="connection reset"):
+        patch.setattr(transfer._ChunkReceiver, "receive_into", lose_the_last_weights)
+        with pytest.raises(GroupBrokenError, match="connection reset"):
             carry(donor.state, joiner.state, timeout=10)
     for use in (
         joiner.model.state_dict,

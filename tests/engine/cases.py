@@ -22,13 +22,13 @@ def pairs(workers: int) -> Topology:
     """Neighbours in turn: (0,1)(2,3), then (1,2)(3,0)."""
     even = [(i, i + 1) for i in range(0, workers - 1, 2)]
     odd = [(i, (i + 1) % workers) for i in range(1, workers, 2)]
-    return Topology.cycle("pairs", [Round.average(g, workers) for g in (even, odd)])
+    return Topology.from_rounds("pairs", [Round.average(g, workers) for g in (even, odd)])
 
 
 def ring(workers: int) -> Topology:
     """A third from each side and from oneself."""
     rows = [tuple(sorted((j % workers, 1 / 3) for j in (i - 1, i, i + 1))) for i in range(workers)]
-    return Topology.cycle("ring", [Round(tuple(rows))])
+    return Topology.from_rounds("ring", [Round(tuple(rows))])
 
 
 def works(

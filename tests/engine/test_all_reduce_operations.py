@@ -22,7 +22,7 @@ def at_once(self, work):
 
 
 def counted(rank, code):
-    BackgroundThread.begin = at_once
+    BackgroundThread.submit = at_once
     dist.all_to_all_single = lambda out, sent, **_: SimpleNamespace(wait=out.zero_)  # one operation
     with torch.device("meta"):
         model = GPT2LMHeadModel(GPT2Config())

@@ -14,7 +14,7 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from torch.optim import SGD
 
 from hf_decentral import averaging, decentralize, gossip
-from hf_decentral.engine.attach import replan
+from hf_decentral.engine.attach import switch_topology
 from hf_decentral.transport import Memory, Processes
 from tests.cases import each
 from tests.engine.cases import order_of, works
@@ -69,7 +69,7 @@ def train(
     optimizer = decentralize(SGD(params, lr=0.1), model=model, hosts=HOSTS, **how, **wire)
     for step in range(STEPS):
         if step == 1 and replanned:
-            replan(optimizer, *replanned, hosts=HOSTS)
+            switch_topology(optimizer, *replanned, hosts=HOSTS)
         for k, p in enumerate(params):
             p.grad = gradient(p.detach(), step, k)
         gossip(optimizer).loss = loss

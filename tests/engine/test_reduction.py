@@ -9,7 +9,7 @@ import torch
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.tiles import compute_bits_per_element, split_into_chunks
 from hf_decentral.engine.all_reduce import mean_in_codes
-from hf_decentral.engine.reduction import Reduction, SimulatedAllReduce
+from hf_decentral.engine.reduction import QuantizedReducer, SimulatedAllReduce
 from hf_decentral.errors import SettingsError
 from hf_decentral.transport.collectives import WorkerPosition
 from tests.engine.test_all_reduce_faults import noise
@@ -114,4 +114,4 @@ def test_the_released_function_for_flat_gradients_keeps_its_residuals():
 
 def test_one_and_two_bits_are_refused_on_apples_gpus():
     with pytest.raises(SettingsError, match="int1.*mps"):
-        Reduction({"weight": [256, 256]}, 1, WorkerPosition(0, 2), torch.device("mps"))
+        QuantizedReducer({"weight": [256, 256]}, 1, WorkerPosition(0, 2), torch.device("mps"))

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from hf_decentral import gossip
 from hf_decentral.engine import decentralize
-from hf_decentral.engine.attach import replan, restore_plan
+from hf_decentral.engine.attach import restore_plan, switch_topology
 from hf_decentral.errors import MismatchError, ParameterError, SettingsError, TopologyError
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
@@ -34,7 +34,7 @@ NEW = [
 
 def apart(workers: int = WORKERS) -> Topology:
     """Nobody talks."""
-    return Topology.cycle("apart", [Round.identity(workers)])
+    return Topology.from_rounds("apart", [Round.identity(workers)])
 
 
 class Stacked:
@@ -60,7 +60,7 @@ def test_diverged_workers_continue_from_their_mean(order: str) -> None:
     before = run.state()
     assert any(not torch.equal(p[0], p[1]) for p in before)
     assert gossip(run.optimizer).sent_bytes == 0
-    handle = replan(run.optimizer, "complete")
+    handle = switch_topology(run.optimizer, "complete")
     assert handle is gossip(run.optimizer) and handle.topology.name == "complete" and handle.step == 3
     for p, old in zip(run.state(), before, strict=True):
         torch.testing.assert_close(p, old.mean(0).expand_as(p))
@@ -77,7 +77,7 @@ def by_hand(topology: str, averaging: str, order: str) -> tuple[list[Tensor], li
     """One that is replanned, and one that begins with the same parameters, moments and step."""
     old = Stacked(apart(), order=order)
     old.train(3)
-    replan(old.optimizer, topology, averaging)
+    switch_topology(old.optimizer, topology, averaging)
     new = Stacked(topology, averaging=averaging, order=order)
     for p, q in zip(new.params, old.params, strict=True):
         p.data.copy_(q.data)
@@ -100,7 +100,7 @@ def resumed(stop: int | None, topology: str, averaging: str) -> list[Tensor]:
     run = Stacked(apart())
     for step in range(14):
         if step == 3:
-            replan(run.optimizer, topology, averaging)
+            switch_topology(run.optimizer, topology, averaging)
         if step == stop:
             file = io.BytesIO()
             torch.save((run.state(), run.optimizer.state_dict()), file)
@@ -133,13 +133,13 @@ def test_a_delayed_exchange_is_dropped_and_the_mean_stays() -> None:
     run = Stacked("every(4, ring)", delay=3)
     run.train(6)  # begun with step 4, due with step 7
     before = run.state()
-    handle = replan(run.optimizer, "every(4, complete)")
+    handle = switch_topology(run.optimizer, "every(4, complete)")
     for p, old in zip(run.state(), before, strict=True):
         torch.testing.assert_close(p, old.mean(0).expand_as(p))
     run.train(6)
     assert handle.step == 12
     with pytest.raises(SettingsError, match="delay"):
-        replan(handle, "ring")  # the delay stays, and is too long for a round in every step
+        switch_topology(handle, "ring")  # the delay stays, and is too long for a round in every step
     assert handle.topology.name == "every(4, complete)"
 
 
@@ -149,19 +149,19 @@ def test_an_invalid_plan_changes_nothing() -> None:
     before, plan = run.state(), gossip(run.optimizer).plan
     for topology, averaging in (("rign", None), ("hypercube(3)", None), ("aer", "int9"), ("ring", "d2(3)")):
         with pytest.raises((SettingsError, TopologyError)):
-            replan(run.optimizer, topology, averaging)
+            switch_topology(run.optimizer, topology, averaging)
     assert gossip(run.optimizer).plan is plan
     for p, q in zip(run.state(), before, strict=True):
         assert torch.equal(p, q)
     with pytest.raises(ParameterError):
-        replan(torch.optim.SGD(run.params), "aer")
+        switch_topology(torch.optim.SGD(run.params), "aer")
 
 
 def test_one_worker_alone() -> None:
     params = [torch.nn.Parameter(p) for p in parameters()]
     optimizer = decentralize(torch.optim.Adam(params, lr=0.05), "ring")
     train_one(params, optimizer, 2, 0)
-    assert replan(optimizer, "complete", "int8").topology.name == "complete"
+    assert switch_topology(optimizer, "complete", "int8").topology.name == "complete"
     train_one(params, optimizer, 2, 0)
     assert gossip(optimizer).step == 4
 
@@ -170,7 +170,7 @@ def worker(rank: int, topology: str, averaging: str) -> list[Tensor]:
     params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
     optimizer = decentralize(torch.optim.Adam(params, lr=0.05), apart())
     train_one(params, optimizer, 3, rank)
-    replan(optimizer, topology, averaging, hosts=(0, 0, 1, 1))
+    switch_topology(optimizer, topology, averaging, hosts=(0, 0, 1, 1))
     train_one(params, optimizer, 9, rank)
     return [p.detach().clone() for p in params]
 
@@ -182,7 +182,7 @@ def worker(rank: int, topology: str, averaging: str) -> list[Tensor]:
 def test_processes_do_as_the_simulator(topology: str, averaging: str) -> None:
     stacked = Stacked(apart(), torch.float64)  # of the mean in float32 a code may be rounded the other way
     stacked.train(3)
-    replan(stacked.optimizer, topology, averaging, hosts=(0, 0, 1, 1))
+    switch_topology(stacked.optimizer, topology, averaging, hosts=(0, 0, 1, 1))
     stacked.train(9)
     for rank, result in enumerate(run(WORKERS, worker, topology, averaging)):
         for p, q in zip(stacked.params, result, strict=True):
@@ -196,7 +196,7 @@ def disagreeing(rank: int, how: str) -> tuple[str, str, list[str]]:
     first = {"topology": "complete", "typo": "rign", "method": "complete"}[how] if rank == 1 else "aer"
     output = ""
     try:
-        replan(optimizer, first, "bf16" if how == "method" and rank == 1 else None)
+        switch_topology(optimizer, first, "bf16" if how == "method" and rank == 1 else None)
     except (MismatchError, SettingsError) as error:
         output = f"{type(error).__name__}: {error}"
     train_one(params, optimizer, 2, rank)  # nothing has changed, and they are together

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from hf_decentral import decentralize, gossip
 from hf_decentral.averaging.rules import AveragingRule, is_worker_local, parse_rules
 from hf_decentral.engine import averaged
-from hf_decentral.engine.attach import replan
+from hf_decentral.engine.attach import switch_topology
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.transport import Memory
@@ -94,7 +94,9 @@ def test_processes_do_what_the_simulator_does() -> None:
 
 def test_worker_local_parameters_are_never_averaged() -> None:
     model, optimizer = stacked("int8; h*: every(2); *: own; body: int4")
-    assert [p.shape for p in gossip(optimizer).exchanged] == [model.body.shape]  # the last that fits counts
+    assert [p.shape for p in gossip(optimizer).exchanged_params] == [
+        model.body.shape
+    ]  # the last that fits counts
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
     gossip(optimizer).average_parameters(model)
     assert torch.equal(model.body[0], model.body[1])
@@ -136,12 +138,12 @@ def test_a_run_resumes_from_its_checkpoint() -> None:
 
 def test_another_topology_later_keeps_the_rules() -> None:
     model, optimizer = stacked("plain; head: own; scale: every(2)")
-    replan(optimizer, "ring")
+    switch_topology(optimizer, "ring")
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
     assert gossip(optimizer).plan.for_rule(3 - 1).topology.name == "every(2, ring)"
-    replan(optimizer, "ring", "int8; head: own; scale: every(2)")
+    switch_topology(optimizer, "ring", "int8; head: own; scale: every(2)")
     with pytest.raises(SettingsError, match="same patterns"):
-        replan(optimizer, "ring", "int8")
+        switch_topology(optimizer, "ring", "int8")
 
 
 def test_a_recreated_buffer_keeps_its_rule() -> None:
@@ -212,7 +214,7 @@ def test_tied_weights_have_one_rule() -> None:
     model.register_parameter("tied", nn.Parameter(model.head.detach()))  # two objects in one memory
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     decentralize(optimizer, "ring", model=model, averaging="plain; head: own", transport=Memory(WORKERS))
-    exchanged = {id(p) for p in gossip(optimizer).exchanged}
+    exchanged = {id(p) for p in gossip(optimizer).exchanged_params}
     assert exchanged.isdisjoint({id(model.head), id(model.tied)}) and len(exchanged) == 3
 
 
@@ -244,8 +246,8 @@ def test_another_optimizer_brings_its_own_rules() -> None:
     )  # nothing is left of those before
 
     beside = decentralize(torch.optim.SGD([model.head], lr=0.05), averaging="plain; *: own", **how)
-    assert [id(p) for p in gossip(again).exchanged] == [id(model.body)]
-    assert not gossip(beside).exchanged
+    assert [id(p) for p in gossip(again).exchanged_params] == [id(model.body)]
+    assert not gossip(beside).exchanged_params
     del first
 
 
@@ -257,4 +259,4 @@ def test_a_parameter_that_becomes_local_during_training_leaves_the_buckets() -> 
     model._ddp_params_and_buffers_to_ignore = ["private"]
     SyncHandler(SyncConfig(2)).prepare_model(model)
     optimizer.step()
-    assert [id(p) for p in gossip(optimizer).exchanged] == [id(model["shared"])]
+    assert [id(p) for p in gossip(optimizer).exchanged_params] == [id(model["shared"])]

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from hf_decentral import gossip
 from hf_decentral.engine import decentralize
-from hf_decentral.engine.schedule import ConsensusSchedule
+from hf_decentral.engine.schedule import AdaptiveGossipSchedule
 from hf_decentral.topology import above, build, every
 from hf_decentral.transport import Memory
 from tests.engine.cases import parameters, train_one, train_stacked
@@ -20,8 +20,8 @@ from tests.processes import run
 WORKERS = 4
 
 
-def asked(least: float, workers: int) -> ConsensusSchedule:
-    return ConsensusSchedule(above(least, build("one_peer_exponential", workers)), Memory(workers))
+def asked(least: float, workers: int) -> AdaptiveGossipSchedule:
+    return AdaptiveGossipSchedule(above(least, build("one_peer_exponential", workers)), Memory(workers))
 
 
 def exact(flats: list[Tensor]) -> float:
@@ -64,7 +64,7 @@ def test_equal_workers_are_at_no_distance_and_one_without_a_number_asks_for_a_ro
 
 def test_rounds_come_in_their_order_and_none_is_left_out() -> None:
     inner = build("one_peer_exponential", 8)
-    schedule = ConsensusSchedule(above(1.0, inner), Memory(8))
+    schedule = AdaptiveGossipSchedule(above(1.0, inner), Memory(8))
     begun = []
     for step in range(12):
         schedule.start_distance_estimate([torch.arange(8.0).unsqueeze(1) * (1 if step % 3 else 0)], step)
@@ -171,7 +171,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one(order: str) -> None:
 
 def test_looking_at_the_next_round_decides_nothing() -> None:
     inner = build("one_peer_exponential", 4)
-    schedule = ConsensusSchedule(above(1.0, inner), Memory(4))
+    schedule = AdaptiveGossipSchedule(above(1.0, inner), Memory(4))
     schedule.start_distance_estimate([torch.arange(4.0).unsqueeze(1).contiguous()], 0)
     assert [schedule.peek_round(1) for _ in range(3)] == [inner(0)] * 3
     assert schedule(1) == inner(0) == schedule.peek_round(1)
@@ -182,14 +182,14 @@ def test_a_round_that_is_idle_by_itself_is_begun_again_too() -> None:
     inner = every(2, build("one_peer_exponential", 4))
     flat = [torch.arange(4.0).unsqueeze(1).contiguous()]
     for stop in range(1, 6):
-        schedule = ConsensusSchedule(above(1.0, inner), Memory(4))
+        schedule = AdaptiveGossipSchedule(above(1.0, inner), Memory(4))
         begun = []
         for step in range(6):
             schedule.start_distance_estimate(flat, step)
             begun.append(schedule(step + 1))
             if step + 1 == stop:
-                state = schedule.state_dict(stop, combined=False)
-                schedule = ConsensusSchedule(above(1.0, inner), Memory(4))
+                state = schedule.state_dict(stop, is_averaged=False)
+                schedule = AdaptiveGossipSchedule(above(1.0, inner), Memory(4))
                 schedule.load_state_dict(state)
                 assert schedule(stop) == begun[-1]
         assert begun == [inner(k) for k in range(6)]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hf_decentral.cli.reproduce import Reproduce
+from hf_decentral.cli.reproduce import ReproduceCommand
 from hf_decentral.experiments import paper, report
 from hf_decentral.experiments.runner import ExperimentRunner
 from tests.experiments.test_report import gpt2, translation
@@ -41,7 +41,7 @@ def test_missing_wordnet_is_reported_before_the_first_run(tmp_path, monkeypatch,
     monkeypatch.setattr("nltk.data.path", [])
     monkeypatch.setattr(ExperimentRunner, "_launch_training_run", stop)
     with pytest.raises(InterruptedError):
-        Reproduce("translation", output_dir=tmp_path).run()
+        ReproduceCommand("translation", output_dir=tmp_path).run()
     assert capsys.readouterr().out.count("WordNet was not found") == 1
 
 

@@ -7,7 +7,7 @@ import pytest
 import torch.distributed as dist
 
 from hf_decentral.errors import PeerLost
-from hf_decentral.experiments.preparing import preparing
+from hf_decentral.experiments.preparing import wait_for_data_preparation
 from tests.processes import outcomes
 
 TIMEOUT = 2.0
@@ -15,7 +15,7 @@ TIMEOUT = 2.0
 
 def slow_then_failing_then_dead(rank, marker):
     def prepare(timeout, work):
-        with preparing(timeout):
+        with wait_for_data_preparation(timeout):
             if rank == 0:
                 work()
 

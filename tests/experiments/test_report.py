@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from hf_decentral.cli.report import Report
+from hf_decentral.cli.report import ReportCommand
 from hf_decentral.errors import SettingsError
 from hf_decentral.experiments import paper, report, significance, tables
 from hf_decentral.experiments.compare import TIME_TO_LOSS, describe_outcomes
@@ -47,7 +47,7 @@ def translation(folder, errors, references=REFERENCES, **summary):
 
 def test_names_are_shown_literally(tmp_path, capsys):
     names = ["lr_$LR_$SEED", "gpt2[int4]", ":smile:"]
-    Report([translation(tmp_path / name, 0.1) for name in names], png=tmp_path / "a.png").run()
+    ReportCommand([translation(tmp_path / name, 0.1) for name in names], png=tmp_path / "a.png").run()
     heading = capsys.readouterr().out.splitlines()[1]
     assert all(name in heading for name in names)
     assert (tmp_path / "a.png").stat().st_size > 5000
@@ -55,7 +55,9 @@ def test_names_are_shown_literally(tmp_path, capsys):
 
 def test_json_survives_a_failed_plot(tmp_path):
     with pytest.raises(SettingsError, match="cannot be written"):
-        Report([gpt2(tmp_path / "a", [2.0])], png=tmp_path / "a.unknown", json=tmp_path / "a.json").run()
+        ReportCommand(
+            [gpt2(tmp_path / "a", [2.0])], png=tmp_path / "a.unknown", json=tmp_path / "a.json"
+        ).run()
     assert json.loads((tmp_path / "a.json").read_text())["runs"][0]["val_loss"] == 2.0
 
 
@@ -128,7 +130,7 @@ def test_computed_times_add_the_transfer_and_say_so(tmp_path, capsys):
         11,
     )
     assert content["times"] == "computed"
-    comparison.show(make_console())
+    comparison.print_tables(make_console())
     assert "milliseconds a step (computed)" in capsys.readouterr().out
 
 

@@ -5,7 +5,7 @@ from accelerate.state import AcceleratorState
 from transformers import TrainerControl, TrainerState
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.experiments.trainer_log import MetricsLog
+from hf_decentral.experiments.trainer_log import MetricsLogCallback
 from hf_decentral.plugin import meter
 
 
@@ -13,7 +13,7 @@ def test_logging_counts_as_training_and_validation_does_not(monkeypatch, request
     request.addfinalizer(lambda: AcceleratorState._reset_state(reset_partial_state=True))
     clock, seconds = 0, []
     monkeypatch.setattr(meter, "read_clock", lambda device: clock)
-    log = MetricsLog(DecentralizedPlugin("ring").attach(Accelerator(cpu=True)))
+    log = MetricsLogCallback(DecentralizedPlugin("ring").attach(Accelerator(cpu=True)))
     for step, event in enumerate(["should_log", "should_evaluate", "should_save", "should_training_stop"]):
         log.on_step_begin(None, TrainerState(global_step=step), TrainerControl())
         clock += 1

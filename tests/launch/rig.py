@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from hf_decentral.bench.namespaces import Namespaces
+from hf_decentral.bench.namespaces import NamespaceHosts
 from tests import warm
 
 needs_namespaces = pytest.mark.skipif(
@@ -72,7 +72,7 @@ class Machines:
     """
 
     def __init__(self, folder: Path, count: int = 2, rate: str = "1gbit", python: str = warm.PYTHON):
-        self.network, self.python, self._root = Namespaces([rate] * count), python, folder
+        self.network, self.python, self._root = NamespaceHosts([rate] * count), python, folder
         self.folders = [folder / name for name in NAMES[:count]]
         self._started: list[Started] = []
         self._stack = ExitStack()

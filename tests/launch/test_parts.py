@@ -20,21 +20,30 @@ from hf_decentral.cli import main
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.launch import addresses, checks, devices, messages, settings
-from hf_decentral.launch.messages import Check, Failure, Link, Machine, Offer, Program
-from hf_decentral.launch.options import Options
+from hf_decentral.launch.messages import (
+    ConnectionTestRequest,
+    ConnectionTestResult,
+    MachineInfo,
+    RunAnnouncement,
+    ScriptDescription,
+    WorkerFailureNotice,
+)
+from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.probe import STALLS
 from hf_decentral.launch.script import describe_program
 from hf_decentral.launch.supervisor import find_root_failure
-from hf_decentral.launch.workers import ProcessExit
+from hf_decentral.launch.workers import ProcessExitInfo
 
-PROGRAM = Program("train.py", "1234", ["--lr", "1"], {}, {"torch": "2.13.0"}, {})
-FIRST = Machine("a", "alpha", "/", "192.0.2.1", 40001, [], 8, 1, PROGRAM, 0)
-OTHER = Machine("b", "beta", "/", "192.0.2.2", 40002, [], 4, 1, PROGRAM, 1)
-OFFER = Offer("a", 2, False, {}, [], 40000, 60.0)
+PROGRAM = ScriptDescription("train.py", "1234", ["--lr", "1"], {}, {"torch": "2.13.0"}, {})
+FIRST = MachineInfo("a", "alpha", "/", "192.0.2.1", 40001, [], 8, 1, PROGRAM, 0)
+OTHER = MachineInfo("b", "beta", "/", "192.0.2.2", 40002, [], 4, 1, PROGRAM, 1)
+OFFER = RunAnnouncement("a", 2, False, {}, [], 40000, 60.0)
 
 
 def problems(other, offer=OFFER, first=FIRST, links=None):
-    found = checks.find_launch_errors(offer, Check("a", "1", [first, other], ["a", "b"]), links or {})
+    found = checks.find_launch_errors(
+        offer, ConnectionTestRequest("a", "1", [first, other], ["a", "b"]), links or {}
+    )
     return "\n".join(map(str, found))
 
 
@@ -180,7 +189,7 @@ def test_configuration_files_are_compared_but_not_their_line_endings(monkeypatch
     programs = []
     for content in (b"lr: 1\n", b"lr: 1\r\n", b"lr: 2\n"):
         (tmp_path / "sft.yaml").write_bytes(content)
-        programs.append(describe_program(Options(["train.py", "--config=sft.yaml"], machines=2)))
+        programs.append(describe_program(LaunchOptions(["train.py", "--config=sft.yaml"], machines=2)))
     first = replace(FIRST, program=programs[0])
     offer = replace(OFFER, allowed=["versions"])
     assert not problems(replace(OTHER, program=programs[1]), offer, first)
@@ -196,12 +205,12 @@ def test_configuration_files_are_compared_but_not_their_line_endings(monkeypatch
     ],
 )
 def test_each_broken_link_has_its_advice(address, problem, advice):
-    links = {"a": {"b": Link(problem)}, "b": {"a": Link("", address)}}
+    links = {"a": {"b": ConnectionTestResult(problem)}, "b": {"a": ConnectionTestResult("", address)}}
     assert advice in problems(replace(OTHER, address=address), links=links)
 
 
 def test_only_well_formed_messages_are_read():
-    check = Check("a", "1", [FIRST, OTHER], ["b"])
+    check = ConnectionTestRequest("a", "1", [FIRST, OTHER], ["b"])
     line = messages.encode(check)
     assert messages.decode(line.encode()) == check
     changed = [line.replace("40001", new) for new in ('"40001"', "true", "null", "[]")]
@@ -226,11 +235,13 @@ def test_the_cause_is_preferred_to_its_consequences():
     output = (
         "50%|##\r60%|###\n[rank1]: Traceback (most recent call last):\n[rank1]:   x\n[rank1]: KeyError: 1\n"
     )
-    cause = Failure("b", "", ProcessExit("worker 1", 1, output).get_output_excerpt())
+    cause = WorkerFailureNotice("b", "", ProcessExitInfo("worker 1", 1, output).get_output_excerpt())
     assert cause.output == "Traceback (most recent call last):\n  x\nKeyError: 1"
-    consequence = Failure("a", "", "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer")
+    consequence = WorkerFailureNotice(
+        "a", "", "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer"
+    )
     assert find_root_failure([consequence, cause]) is cause and find_root_failure([consequence]) is None
-    assert "memory" in ProcessExit("worker 0", -9, "").describe()
+    assert "memory" in ProcessExitInfo("worker 0", -9, "").describe()
 
 
 def test_an_error_is_shown_without_the_frames_that_run_the_script():
@@ -238,7 +249,7 @@ def test_an_error_is_shown_without_the_frames_that_run_the_script():
         '  File "<frozen runpy>", line 8\n  File "/lib/hf_decentral/run/__init__.py", line 9\n    exec()\n'
     )
     start, own = "Traceback (most recent call last):\n", '  File "train.py", line 1\n    x[1]\nKeyError: 1'
-    assert ProcessExit("worker 0", 1, start + runner + own).get_output_excerpt() == start + own
+    assert ProcessExitInfo("worker 0", 1, start + runner + own).get_output_excerpt() == start + own
 
 
 def test_one_machine_runs_on_a_terminal_with_all_its_cores(tmp_path):

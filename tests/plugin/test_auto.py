@@ -18,11 +18,11 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.trial import MIN_RESUMED_STEPS, TRIAL_STEPS, TimingTrial, build_idle_topology
+from hf_decentral.plugin.trial import MIN_RESUMED_STEPS, TRIAL_STEPS, StepTimingTrial, build_idle_topology
 from hf_decentral.timing import Recommendation, plan
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.codec_costs import METHODS
-from hf_decentral.timing.measured import Measured, Work, read_cluster_file, write_cluster_file
+from hf_decentral.timing.measured import ClusterProfile, ModelWorkload, read_cluster_file, write_cluster_file
 from hf_decentral.timing.prices import STEP_RATIOS
 from hf_decentral.transport import Memory
 from tests.plugin.loops import WIDTH, Run, accelerator, mean, model, same
@@ -51,8 +51,8 @@ class Told(logging.Handler):
 def always(topology: str, averaging: str = "plain") -> None:
     """What this worker would choose, whatever was measured."""
 
-    def choose(measured: Measured, **among: Any) -> Recommendation:
-        assert isinstance(measured, Measured)
+    def choose(measured: ClusterProfile, **among: Any) -> Recommendation:
+        assert isinstance(measured, ClusterProfile)
         return Recommendation(topology, averaging, "as the test wants it", 1.5)
 
     auto.choose = choose
@@ -334,9 +334,9 @@ OWN = sum(4.0 * p.numel() for p in model().parameters() if p.requires_grad)
 
 def _measured(
     workers: int, hosts: tuple[int, ...], link: str = "100mbit", compute: str = "0.1", size: float = OWN
-) -> Measured:
+) -> ClusterProfile:
     cluster = Cluster(compute=compute, hosts=hosts, link=link, latency=1e-4, inside="10gbit")
-    return Measured(workers, cluster, Work(size))
+    return ClusterProfile(workers, cluster, ModelWorkload(size))
 
 
 def _with_file(rank: int, file: str, settings: dict[str, Any]) -> dict[str, Any]:
@@ -376,7 +376,7 @@ def test_a_cluster_file_is_used_without_a_trial(tmp_path: Path) -> None:
     ],
 )
 def test_the_file_of_another_cluster_or_model_is_refused(
-    tmp_path: Path, measured: Measured, settings: dict[str, Any], expected: str
+    tmp_path: Path, measured: ClusterProfile, settings: dict[str, Any], expected: str
 ) -> None:
     write_cluster_file(tmp_path / "cluster.json", measured)
     for r in run(2, _with_file, str(tmp_path / "cluster.json"), settings):
@@ -408,7 +408,7 @@ def test_a_file_missing_on_one_worker_fails_on_all(tmp_path: Path) -> None:
     )
 
 
-def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.AutoChoice:
+def _choose_among(settings: dict[str, Any], measured: ClusterProfile) -> auto.AutoTopologyChoice:
     """What four workers of one process choose."""
     params = [torch.nn.Parameter(torch.zeros(4, 10))]
     optimizer = torch.optim.SGD(params, lr=0.1)
@@ -423,7 +423,7 @@ def _choose_among(settings: dict[str, Any], measured: Measured) -> auto.AutoChoi
         delay=result.delay,
         transport=Memory(4),
     )
-    trial = TimingTrial(optimizer, None, lambda trial: None)
+    trial = StepTimingTrial(optimizer, None, lambda trial: None)
     return chooser._pick_best_topology(measured, trial)
 
 

@@ -21,7 +21,7 @@ from torch import nn
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.elastic.lighthouse import serve
+from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import MismatchError, PeerLost
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.transport import lost, messages
@@ -97,7 +97,11 @@ class ElasticLoop(Loop):
     def cluster(self):
         self.gather(None)  # both hosts are done with the previous loop
         self.previous.close()
-        own = None if self.rank else self.previous.enter_context(serve("127.0.0.1:0", heartbeat_timeout=8))
+        own = (
+            None
+            if self.rank
+            else self.previous.enter_context(serve_lighthouse("127.0.0.1:0", heartbeat_timeout=8))
+        )
         self.previous.callback(lambda: self.plugin.handler.close())
         return {"lighthouse": self.gather(own)[0], "slots": 2}
 
@@ -324,7 +328,7 @@ def spike_norms_are_kept(trainer):
     handler, kept = trainer.plugin.handler, QuantizationResidualCache()
     before = handler.state_dict()
     assert any(key.endswith(":norms") for key in before[0])
-    kept.keep(handler, trainer.optimizer)
+    kept.store(handler, trainer.optimizer)
     handler.load_state_dict([])
     kept.restore(handler, trainer.model)
     torch.testing.assert_close(handler.state_dict(), before, rtol=0, atol=0)

@@ -11,7 +11,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.bench import variants
-from hf_decentral.cli.reproduce import Reproduce
+from hf_decentral.cli.reproduce import ReproduceCommand
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from tests.plugin import loops
@@ -44,7 +44,7 @@ def test_the_log_says_what_gossip_sends_before_the_switch():
         lambda: resolve_settings({"topology": "auto", "write_cluster": "c.json", "averaging": "int1"}, {}),
         lambda: decentralize(torch.optim.SGD(nn.Linear(2, 2).parameters()), "ring", averaging="int1"),
         lambda: variants.parse_variant("aer+int1"),
-        lambda: Reproduce("gpt2", variants="allreduce+int1,aer+int2").build_experiment(),
+        lambda: ReproduceCommand("gpt2", variants="allreduce+int1,aer+int2").build_experiment(),
     ],
 )
 def test_gossip_refuses_them(call):

@@ -22,7 +22,7 @@ def train_and_validate(rank):
         model(torch.randn(4, 3)).sum().backward()
         optimizer.step()
         after_step = plugin.waited_seconds
-        meter.lap(step)
+        meter.update_totals(step)
         assert plugin.waited_seconds == after_step  # logging leaves the exchange in flight
         logged = meter.totals()
         meter.stop(step)

@@ -261,7 +261,7 @@ def _own_parts(rank: int) -> dict[str, Any]:
     makers, judges = (torch.optim.SGD(net.parameters(), lr=0.1) for net in (maker, judge))
     maker, makers, judges = accelerate.prepare(maker, makers, judges)
     kept = torch.equal(own, judge["head"].weight)
-    return {"kept": kept, "averaged": [len(gossip(o).exchanged) for o in (makers, judges)]}
+    return {"kept": kept, "averaged": [len(gossip(o).exchanged_params) for o in (makers, judges)]}
 
 
 def test_a_workers_own_stays_though_its_optimizer_comes_later() -> None:

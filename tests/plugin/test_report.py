@@ -27,13 +27,13 @@ from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.errors import MismatchError
 from hf_decentral.plugin import report
-from hf_decentral.plugin.elastic import ElasticReport
+from hf_decentral.plugin.elastic import ElasticRunReport
 from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.run import plain_loop
-from hf_decentral.run.plain_loop import PlainLoop
+from hf_decentral.run.plain_loop import PlainDDPLoopPatches
 from hf_decentral.transport.collectives import WorkerPosition
-from hf_decentral.transport.link_test import Link
+from hf_decentral.transport.link_test import LinkBandwidth
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.trainer import runs
@@ -72,7 +72,7 @@ def test_the_start_line(settings, sizes, sentence):
 
 def test_the_start_line_with_a_lighthouse():
     settings = resolve_settings({**INT4, "lighthouse": "192.0.2.1:1", "slot": 1, "slots": 3}, {})
-    assert ElasticReport(SyncHandler(SyncConfig(1)), settings)._describe_run(1, 1, 1, "") == (
+    assert ElasticRunReport(SyncHandler(SyncConfig(1)), settings)._describe_run(1, 1, 1, "") == (
         "hf-decentral: up to 3 hosts with 1 worker each average gradients by All-Reduce, in int4 between "
         "hosts. This is slot 1 of the lighthouse at 192.0.2.1:1."
     )
@@ -87,15 +87,15 @@ def lines(waited, link, sent=1.25e6, averaged=0.0, **more):
 
 def test_the_verdict_claims_only_what_the_bounds_allow():
     assert "3.2 s to 3.62 s on this link: this run's steps were 3.2 to 3.6 times" in lines(
-        4.0, Link(8e6 / 3, False)
+        4.0, LinkBandwidth(8e6 / 3, False)
     )
-    assert "this run was not clearly faster" in lines(4.0, Link(8e6 / 3, True))
-    assert "this run was slower than DDP" in lines(4.0, Link(4e7, False), sent=2e7)
-    assert "this run was not faster than DDP" in lines(4.0, Link(4e7, True), sent=2e7)
+    assert "this run was not clearly faster" in lines(4.0, LinkBandwidth(8e6 / 3, True))
+    assert "this run was slower than DDP" in lines(4.0, LinkBandwidth(4e7, False), sent=2e7)
+    assert "this run was not faster than DDP" in lines(4.0, LinkBandwidth(4e7, True), sent=2e7)
     # 1 ms of transfer does not explain a wait of 400 ms, so DDP may have that wait too.
-    assert "600 ms to 1.01 s on this link: this run was not faster" in lines(4.0, Link(1e9, False))
-    assert "this run was not faster than DDP" in lines(0.1, Link(1e9, False))
-    text = lines(4.0, Link(1e9, True), faults=HostFaultCounts(2, 1, 0, 12.0))
+    assert "600 ms to 1.01 s on this link: this run was not faster" in lines(4.0, LinkBandwidth(1e9, False))
+    assert "this run was not faster than DDP" in lines(0.1, LinkBandwidth(1e9, False))
+    text = lines(4.0, LinkBandwidth(1e9, True), faults=HostFaultCounts(2, 1, 0, 12.0))
     for part in (
         "125 kB per host",
         "8.0 times as much",
@@ -113,7 +113,10 @@ def test_the_bytes_of_evaluations_and_checkpoints_are_named():
 
 
 def test_what_is_not_known_is_left_out():
-    assert [row.split()[0] for row in lines(None, Link(1e9, False)).splitlines()[1:]] == ["sent", "link"]
+    assert [row.split()[0] for row in lines(None, LinkBandwidth(1e9, False)).splitlines()[1:]] == [
+        "sent",
+        "link",
+    ]
     assert [row.split()[0] for row in lines(1.0, None, is_complete=False).splitlines()[1:]] == ["waiting"]
 
 
@@ -126,7 +129,7 @@ def test_compiling_the_quantizer_is_announced_once(caplog, monkeypatch):
     monkeypatch.setattr(reduction, "_compile_quantizer", lambda *_: True)  # tests/codecs runs the compiler
     reduction._log_compilation_notice.cache_clear()
     for _ in range(2):
-        reduction.Reduction(
+        reduction.QuantizedReducer(
             {"weight": [512, 512]}, 4, WorkerPosition(0, 2), torch.device("cpu")
         ).compile_quantizers()
     assert caplog.text.count("Compiling the quantizer") == 1
@@ -151,7 +154,7 @@ class Loop:
         if settings:
             self.plugin = DecentralizedPlugin(**settings).attach(self.accelerator)
         else:
-            PlainLoop(self.accelerator, resolve_settings({"topology": "allreduce"}))
+            PlainDDPLoopPatches(self.accelerator, resolve_settings({"topology": "allreduce"}))
         torch.manual_seed(0)
         model = nn.Linear(256, 256, bias=False)
         self.model, self.optimizer = self.accelerator.prepare(model, torch.optim.Adam(model.parameters()))

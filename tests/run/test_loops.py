@@ -199,7 +199,7 @@ def accumulation(folder):
         with loop.accelerator.no_sync(loop.model):
             loop.accelerator.backward(loop.model(x).sum())
         loop.step(x)
-    return loop.accelerator._hf_decentral_plugin.report.figures()
+    return loop.accelerator._hf_decentral_plugin.report.compute_metrics()
 
 
 def local_sgd(folder):
@@ -208,7 +208,7 @@ def local_sgd(folder):
         for x in loop.loader():
             loop.step(x)
             local.step()
-    return loop.accelerator._hf_decentral_plugin.report.figures()
+    return loop.accelerator._hf_decentral_plugin.report.compute_metrics()
 
 
 AVERAGED = (

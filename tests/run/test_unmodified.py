@@ -153,8 +153,8 @@ def test_flags_that_the_script_declares_stay_its_own(monkeypatch):
     parser.add_argument("--accum")
     flags = ScriptFlags({}, ["--accum", "8", "--topology", "ring"])
     flags.release_flags_declared_by(parser)
-    assert flags.apply() == {"topology": "ring"}
-    assert ScriptFlags({}, ["--order", "3"]).apply() == {}
+    assert flags.export_flags() == {"topology": "ring"}
+    assert ScriptFlags({}, ["--order", "3"]).export_flags() == {}
     assert os.environ == {"DECENTRAL_TOPOLOGY": "ring"}
     with pytest.raises(SettingsError, match="Did you mean '--topology'"):
         ScriptFlags({"topolgy": "ring"}, [])

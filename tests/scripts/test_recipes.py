@@ -8,7 +8,7 @@ from transformers import MarianConfig, T5Config
 
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.experiments.recipe import parse
-from hf_decentral.text.models import task_prefix
+from hf_decentral.text.models import get_task_prefix
 from tests.scripts.launches import CONFIGS, ROOT, refused, script
 
 RECIPES = ROOT / "scripts" / "recipes"
@@ -76,12 +76,12 @@ def test_values_for_the_trainer_s_own_flags(translation, tmp_path):
 
 def test_a_missing_prefix_is_warned_of_and_a_given_one_is_saved(tmp_path, caplog):
     caplog.set_level("WARNING", "hf_decentral.text.models")
-    assert task_prefix(MarianConfig(), "de", "en") == "" and not caplog.text
+    assert get_task_prefix(MarianConfig(), "de", "en") == "" and not caplog.text
     config = T5Config()
-    assert task_prefix(config, "de", "en") == "" and "--prefix" in caplog.text
-    assert task_prefix(config, "de", "en", "to English: ") == "to English: "
+    assert get_task_prefix(config, "de", "en") == "" and "--prefix" in caplog.text
+    assert get_task_prefix(config, "de", "en", "to English: ") == "to English: "
     config.save_pretrained(tmp_path)
-    assert task_prefix(T5Config.from_pretrained(tmp_path), "de_DE", "EN") == "to English: "
+    assert get_task_prefix(T5Config.from_pretrained(tmp_path), "de_DE", "EN") == "to English: "
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.lockstep import Simulation, build_gossip_plan, make_decentralize_arguments
+from hf_decentral.simulator.lockstep import LockstepSimulation, build_gossip_plan, make_decentralize_arguments
 from hf_decentral.simulator.results import SimulationSettings, make_optimizer_factory
 from hf_decentral.simulator.shards import split_samples
 from tests.processes import run
@@ -92,7 +92,7 @@ def test_processes_end_where_the_simulator_does(topology: str, whole: bool):
     there = run(WORKERS, one_worker, topology, whole, timeout=200)
     wrong: list[tuple[object, ...]] = []
     for name in fitting(topology):
-        simulation = Simulation(setup(name, topology, whole))
+        simulation = LockstepSimulation(setup(name, topology, whole))
         for _ in range(STEPS):
             simulation.step()
         assert (simulation.skipped == 0) == whole

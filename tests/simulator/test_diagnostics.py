@@ -13,7 +13,7 @@ from hf_decentral.optimizers.algorithms import build
 from hf_decentral.simulator import Problem, problems, simulate
 from hf_decentral.simulator.deadline import apply_compute_deadline
 from hf_decentral.simulator.diagnostics import measure_diagnostics
-from hf_decentral.simulator.lockstep import Simulation
+from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.timing import Cluster
 
@@ -29,7 +29,7 @@ def power(n, inputs):
 def test_diagnostics_on_polynomials(scale):
     x = 2 + scale * torch.tensor([-1, -1, 2]).double().view(3, 1, 1)
     variance, third = 2 * scale**2, 2 * scale**3
-    gradients = (Simulation(power(n, torch.ones(9))).gradients for n in (3, 4))
+    gradients = (LockstepSimulation(power(n, torch.ones(9))).gradients for n in (3, 4))
     cubic, quartic = (measure_diagnostics(g, {"weight": x}, g.draw_sample_indices(0), 0.1) for g in gradients)
     expected = {"sharpness": 2 * variance + third / 3, "sam_error": 0}
     expected |= {"effective_lr": 0.1 * (1 + variance / 4), "gossip_noise": (0.1 * variance) ** 2}
@@ -49,7 +49,9 @@ def test_diagnostics_do_not_change_the_run(name):
 def test_a_deadline_cuts_batches_and_the_step_short():
     setup = power(1, torch.arange(90.0))
     setup = replace(setup, algorithm=replace(setup.algorithm, deadline=True))
-    run = Simulation(setup, cluster=apply_compute_deadline(Cluster("0.1", slow={1: 3, 2: 7}), None, setup))
+    run = LockstepSimulation(
+        setup, cluster=apply_compute_deadline(Cluster("0.1", slow={1: 3, 2: 7}), None, setup)
+    )
     run.compute_train_loss()
     samples = run.gradients.draw_sample_indices(0).double()
     expected = [samples[0].mean().item(), samples[1, :2].mean().item(), 0]

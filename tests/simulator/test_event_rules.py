@@ -29,7 +29,7 @@ def rule(text, x, lr, cluster=EQUAL, period=1, gradient=lambda x, workers, steps
     queue = row.make(cluster, find_neighbours(ring))
     queue.attach_replicas(replicas, ring, period, [slice(0, 1), slice(1, 2)])
     queue.init_state(*arguments)
-    return queue, lambda **until: queue.drive(replicas, **until)
+    return queue, lambda **until: queue.run_events(replicas, **until)
 
 
 def ones(workers):

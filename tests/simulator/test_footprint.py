@@ -18,7 +18,7 @@ RUN = """
 import re, sys
 from pathlib import Path
 from hf_decentral.simulator import problems, footprint
-from hf_decentral.simulator.lockstep import Simulation, make_decentralize_arguments, build_gossip_plan
+from hf_decentral.simulator.lockstep import LockstepSimulation, make_decentralize_arguments, build_gossip_plan
 from hf_decentral.simulator.results import Setup, make_optimizer_factory
 from hf_decentral import algorithms
 
@@ -31,7 +31,7 @@ setup = Setup(problem, algorithms.build(sys.argv[1]), "ring", 64, 1)
 plan = build_gossip_plan(make_decentralize_arguments(setup))
 told = footprint.check_memory(problem.model, make_optimizer_factory(setup.algorithm), plan)
 before = peak()
-simulation = Simulation(setup)
+simulation = LockstepSimulation(setup)
 for _ in range(2):
     simulation.step()
 simulation.measure_consensus_distance()

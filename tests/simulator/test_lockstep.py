@@ -11,8 +11,8 @@ from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.lockstep import Simulation
-from hf_decentral.simulator.members import Members
+from hf_decentral.simulator.lockstep import LockstepSimulation
+from hf_decentral.simulator.members import MembershipSchedule
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.simulator.shards import split_samples
 
@@ -27,8 +27,8 @@ def problem() -> Problem:
     return problems.build("quadratic", 9, 2, unequal=5.0, samples=60, batch=2, dtype=torch.float64)
 
 
-def simulated(setup: SimulationSettings, steps: int = STEPS) -> Simulation:
-    simulation = Simulation(setup)
+def simulated(setup: SimulationSettings, steps: int = STEPS) -> LockstepSimulation:
+    simulation = LockstepSimulation(setup)
     for _ in range(steps):
         simulation.step()
     return simulation
@@ -113,7 +113,7 @@ def test_one_worker_is_plain_training():
 
 def test_how_many_workers_are_taken_at_once_changes_rounding_only():
     setup = SimulationSettings(problem(), plain("awc"), "ring", WORKERS, 2)
-    whole, single = Simulation(setup), Simulation(setup, chunk=1)
+    whole, single = LockstepSimulation(setup), LockstepSimulation(setup, chunk=1)
     for _ in range(STEPS):
         whole.step()
         single.step()
@@ -122,7 +122,9 @@ def test_how_many_workers_are_taken_at_once_changes_rounding_only():
 
 def test_decay_spares_vectors_as_it_does_on_real_workers():
     algorithm = Algorithm("own", "own", optimizer="adamw", settings={"weight_decay": 0.5}, lr=0.1)
-    simulation = Simulation(SimulationSettings(problems.build("logistic", 4), algorithm, "ring", 4, 2))
+    simulation = LockstepSimulation(
+        SimulationSettings(problems.build("logistic", 4), algorithm, "ring", 4, 2)
+    )
     decay = {
         tuple(p.shape): group["weight_decay"]
         for group in simulation.optimizer.param_groups
@@ -137,11 +139,11 @@ def test_ones_own_rounds():
     by_name = simulated(SimulationSettings(problem(), plain(), "ring", WORKERS, 2))
     assert torch.equal(by_object.params["x"], by_name.params["x"])
     with pytest.raises(SettingsError, match="topology.workers=6"):
-        Simulation(SimulationSettings(problem(), plain(), own, 4, 2))
+        LockstepSimulation(SimulationSettings(problem(), plain(), own, 4, 2))
     with pytest.raises(SettingsError, match="given as an object"):
-        Simulation(SimulationSettings(problem(), algorithms.build("local_sgd"), own, WORKERS, 2))
+        LockstepSimulation(SimulationSettings(problem(), algorithms.build("local_sgd"), own, WORKERS, 2))
     with pytest.raises(TopologyError):
-        Simulation(SimulationSettings(problem(), plain(), "hypercube", WORKERS, 2))
+        LockstepSimulation(SimulationSettings(problem(), plain(), "hypercube", WORKERS, 2))
 
 
 def poisoned(sample: int) -> Problem:
@@ -201,8 +203,10 @@ def test_bytes_are_those_of_the_rounds():
 
 
 def test_who_joins_begins_with_the_mean_of_its_neighbours():
-    setup = SimulationSettings(problem(), plain(lr=0.0), "ring", 5, 2, members=Members(5, joins={2: 1}))
-    simulation = Simulation(setup)
+    setup = SimulationSettings(
+        problem(), plain(lr=0.0), "ring", 5, 2, members=MembershipSchedule(5, joins={2: 1})
+    )
+    simulation = LockstepSimulation(setup)
     x = simulation.params["x"].data
     x.copy_(torch.randn_like(x))
     simulation.step()
@@ -214,7 +218,9 @@ def test_who_joins_begins_with_the_mean_of_its_neighbours():
 
 def test_rounds_of_a_cycle_come_in_turn():
     """Four workers that hear the one before, then the one before that, hold the mean after two rounds."""
-    simulation = Simulation(SimulationSettings(problem(), plain(lr=0.0), "one_peer_exponential", 4, 2))
+    simulation = LockstepSimulation(
+        SimulationSettings(problem(), plain(lr=0.0), "one_peer_exponential", 4, 2)
+    )
     x = torch.arange(4.0, dtype=torch.float64)[:, None].expand(4, 9).clone()
     simulation.params["x"].data.copy_(x)
     simulation.step()

@@ -12,7 +12,7 @@ from torch import Tensor
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.simulator.members import find_neighbours, find_partners
-from hf_decentral.simulator.pairs import Pairs, Replicas
+from hf_decentral.simulator.pairs import PairwiseGossipSimulator, Replicas
 from hf_decentral.timing.cluster import Cluster
 
 NOISY = Cluster("lognormal(1, 0.5)")
@@ -64,16 +64,16 @@ def spread(x: Tensor) -> float:
 def test_averages_keep_the_sum_and_come_to_consensus_on_odd_rings_too(name: str, workers: int):
     x = start(workers)
     total, apart = x.sum(0), spread(x)
-    pairs = Pairs(NOISY, graph(name, workers))
-    pairs.drive(still(x), updates=200 * workers)
+    pairs = PairwiseGossipSimulator(NOISY, graph(name, workers))
+    pairs.run_events(still(x), updates=200 * workers)
     assert torch.allclose(x.sum(0), total, atol=1e-12)
     assert spread(x) < 1e-6 * apart
     assert pairs.updates == 200 * workers == sum(pairs.steps)
 
 
 def test_a_worker_reads_averages_and_steps_in_this_order_with_its_own_batch():
-    pairs, log = Pairs(NOISY, graph("ring", 5)), Log()
-    pairs.drive(log, updates=60)
+    pairs, log = PairwiseGossipSimulator(NOISY, graph("ring", 5)), Log()
+    pairs.run_events(log, updates=60)
     steps, request = [0] * 5, dict.fromkeys(range(5), -1)
     read: set[int] = set()
     for before, call in zip([("",), *log.calls], log.calls, strict=False):
@@ -127,26 +127,26 @@ def test_the_mean_moves_by_a_gradient_at_what_was_read():
     def step(worker: int, gradient: Tensor) -> None:
         x[worker] -= lr * gradient
 
-    Pairs(NOISY, graph("ring", 5)).drive(Checked(x, gradient, step), updates=500)
+    PairwiseGossipSimulator(NOISY, graph("ring", 5)).run_events(Checked(x, gradient, step), updates=500)
     assert len(seen) == 500 and set(seen) == set(range(5))
     assert x.norm() < 1e-6  # all have their optimum at zero
 
 
 def test_equal_workers_are_stale_by_all_others():
-    pairs = Pairs(Cluster("1"), graph("complete", 6))
-    pairs.drive(Log(), updates=6 * 50)
+    pairs = PairwiseGossipSimulator(Cluster("1"), graph("complete", 6))
+    pairs.run_events(Log(), updates=6 * 50)
     assert pairs.staleness.max == 5
     assert pairs.staleness.mean == pytest.approx(5, abs=0.1)
     assert pairs.seconds == 50 and pairs.steps == [50] * 6
 
 
 def test_a_straggler_slows_itself_alone_and_is_stale():
-    pairs = Pairs(Cluster("1", slow={2: 10.0}), graph("ring", 5))
-    pairs.drive(Log(), seconds=100.5)
+    pairs = PairwiseGossipSimulator(Cluster("1", slow={2: 10.0}), graph("ring", 5))
+    pairs.run_events(Log(), seconds=100.5)
     assert pairs.steps == [100, 100, 10, 100, 100]
     assert pairs.staleness.max == 40
-    one = Pairs(Cluster("1"), ((),))
-    one.drive(Log(), updates=7)
+    one = PairwiseGossipSimulator(Cluster("1"), ((),))
+    one.run_events(Log(), updates=7)
     assert one.seconds == 7 and one.averages == 0 and one.staleness == (0.0, 0)
 
 
@@ -154,8 +154,8 @@ def test_an_exchange_overlaps_with_compute():
     pair = graph("complete", 2)
     for mb, seconds in ((0.25, 20.0), (1.0, 41.0)):
         # Two exchanges for each step of both, on one link: 0.5 s are hidden, 2 s are not.
-        pairs = Pairs(Cluster("1", link="8mbit"), pair, message_bytes=mb * 1e6)
-        pairs.drive(Log(), updates=40)
+        pairs = PairwiseGossipSimulator(Cluster("1", link="8mbit"), pair, message_bytes=mb * 1e6)
+        pairs.run_events(Log(), updates=40)
         assert pairs.seconds == pytest.approx(seconds, abs=1)
         assert pairs.sent_bytes == 2 * 40 * mb * 1e6 / 2
 
@@ -166,15 +166,17 @@ def test_only_odd_workers_begin_averages_in_a_split():
 
 def test_the_dead_are_never_chosen_and_the_joining_take_a_neighbours_parameters():
     log = Log()
-    pairs = Pairs(NOISY, graph("ring", 6), deaths={1: 20.0, 4: 30.0}, joins={5: 10.0, 4: 40.0})
-    pairs.drive(log, seconds=9.9)
+    pairs = PairwiseGossipSimulator(
+        NOISY, graph("ring", 6), deaths={1: 20.0, 4: 30.0}, joins={5: 10.0, 4: 40.0}
+    )
+    pairs.run_events(log, seconds=9.9)
     assert pairs.absent == {5} and not [call for call in log.calls if 5 in call[1:]]
-    pairs.drive(log, seconds=19.9)
+    pairs.run_events(log, seconds=19.9)
     assert pairs.absent == frozenset() and log.of("adopt")[0][1] == 5 and log.of("adopt")[0][2] in (0, 4)
     marks = []
     for seconds, absent in ((29.9, {1}), (39.9, {1, 4}), (80, {1})):
         marks.append(len(log.calls))
-        pairs.drive(log, seconds=seconds)
+        pairs.run_events(log, seconds=seconds)
         assert pairs.absent == absent
     for mark, end, dead in ((marks[0], marks[1], 1), (marks[1], marks[2], 4), (marks[2], None, 1)):
         flat = [w for call in log.calls[mark:end] for w in (call[1] if call[0] == "gradients" else call[1:])]
@@ -186,37 +188,39 @@ def test_the_dead_are_never_chosen_and_the_joining_take_a_neighbours_parameters(
 
 def test_a_worker_without_partners_continues_alone():
     log = Log()
-    pairs = Pairs(Cluster("1"), graph("ring", 3), deaths={1: 2.5, 2: 2.5})
-    pairs.drive(log, seconds=10)
+    pairs = PairwiseGossipSimulator(Cluster("1"), graph("ring", 3), deaths={1: 2.5, 2: 2.5})
+    pairs.run_events(log, seconds=10)
     assert pairs.steps == [10, 2, 2] and pairs.averages == 6
 
 
 def test_the_gradient_of_a_dead_worker_is_not_taken():
     log = Log()
-    Pairs(Cluster("1"), graph("ring", 3), deaths={1: 0.5}).drive(log, seconds=3)
+    PairwiseGossipSimulator(Cluster("1"), graph("ring", 3), deaths={1: 0.5}).run_events(log, seconds=3)
     assert log.of("gradients")[0] == ("gradients", (0, 2), (0, 0))
 
 
 def test_gradients_are_asked_for_together():
     log = Log()
-    Pairs(NOISY, graph("ring", 200)).drive(log, updates=4000)
+    PairwiseGossipSimulator(NOISY, graph("ring", 200)).run_events(log, updates=4000)
     assert sum(len(workers) for _, workers, _ in log.of("gradients")) / len(log.of("gradients")) > 20
 
 
 def test_a_run_resumes_from_its_state():
-    def run(parts: Sequence[int]) -> tuple[Tensor, Pairs]:
+    def run(parts: Sequence[int]) -> tuple[Tensor, PairwiseGossipSimulator]:
         x = start(5)
         cluster = Cluster("exponential(0.1, 1)", link="8mbit")
         rows = quadratics(x)
         saved: dict | None = None
         for updates in parts:  # a new driver for each part
-            pairs = Pairs(cluster, graph("ring", 5), 3, 2e5, deaths={2: 20.0}, joins={2: 30.0})
+            pairs = PairwiseGossipSimulator(
+                cluster, graph("ring", 5), 3, 2e5, deaths={2: 20.0}, joins={2: 30.0}
+            )
             if saved is not None:
                 pairs.load_state_dict(saved)
                 copies = rows.copies
                 rows = quadratics(x)
                 rows.copies.copy_(copies)
-            pairs.drive(rows, updates=updates)
+            pairs.run_events(rows, updates=updates)
             saved = json.loads(json.dumps(pairs.state_dict()))
         return x, pairs
 
@@ -234,17 +238,17 @@ def quadratics(x: Tensor) -> Replicas:
 
 def test_training_comes_near_the_optimum_of_all():
     x = start(7, 1)
-    Pairs(NOISY, graph("ring", 7)).drive(quadratics(x), updates=7 * 400)
+    PairwiseGossipSimulator(NOISY, graph("ring", 7)).run_events(quadratics(x), updates=7 * 400)
     assert float(x.mean()) == pytest.approx(3.0, abs=0.15)  # the mean of 0 ... 6
 
 
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: Pairs(Cluster(), [(1,), (0,), (3,), (2,)]),
+        lambda: PairwiseGossipSimulator(Cluster(), [(1,), (0,), (3,), (2,)]),
         lambda: find_partners([(2,), (3,), (0,), (1,)], split=True),
         lambda: find_partners([(2, 1), (0,), (0,)], split=True),
-        lambda: Pairs(Cluster(), [(1,), (0,)], deaths={0: 1.0, 1: 2.0}),
+        lambda: PairwiseGossipSimulator(Cluster(), [(1,), (0,)], deaths={0: 1.0, 1: 2.0}),
     ],
 )
 def test_pairs_that_never_bring_all_together(make):
@@ -254,8 +258,8 @@ def test_pairs_that_never_bring_all_together(make):
 
 def test_invalid_arguments_are_rejected():
     with pytest.raises(SettingsError, match="end"):
-        Pairs(NOISY, graph("ring", 3)).drive(Log())
+        PairwiseGossipSimulator(NOISY, graph("ring", 3)).run_events(Log())
     with pytest.raises(SettingsError, match="deaths"):
-        Pairs(NOISY, graph("ring", 3), deaths={3: 1.0})
+        PairwiseGossipSimulator(NOISY, graph("ring", 3), deaths={3: 1.0})
     with pytest.raises(SettingsError, match="slow"):
-        Pairs(Cluster(slow={3: 2.0}), graph("ring", 3))
+        PairwiseGossipSimulator(Cluster(slow={3: 2.0}), graph("ring", 3))

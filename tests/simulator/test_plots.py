@@ -16,7 +16,7 @@ from hf_decentral import pictures
 from hf_decentral.errors import SettingsError
 from hf_decentral.simulator import plots
 from hf_decentral.simulator.tables import (
-    RunGroup,
+    SeedRunGroup,
     build_failures_table,
     build_results_table,
     format_mean_std,
@@ -191,7 +191,7 @@ def test_a_picture_that_cannot_be_written(tmp_path: Path):
 def test_runs_are_put_together_by_all_but_the_seed():
     runs = [run(seed=0), run(seed=1), run(seed=0, lr=0.2), run("dadam"), run(seed=2)]
     assert [[item["seed"] for item in group.runs] for group in group_runs(runs)] == [[0, 1, 2], [0], [0]]
-    assert isinstance(group_runs(runs)[0], RunGroup)
+    assert isinstance(group_runs(runs)[0], SeedRunGroup)
 
 
 def test_mean_and_spread_are_those_of_the_sample():

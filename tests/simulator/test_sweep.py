@@ -10,22 +10,22 @@ import pytest
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.files import to_jsonable
-from hf_decentral.simulator.sweep import RunStore
+from hf_decentral.simulator.sweep import SweepRunStore
 
 ABOUT = {"algorithm": "dadam", "topology": "ring", "workers": 4, "seed": 0, "lr": 0.1}
 RUN = {"loss": 1.5, "points": [{"step": 0, "loss": 2.0}]}
 
 
 def test_what_is_written_is_read(tmp_path: Path):
-    store = RunStore(tmp_path / "new" / "folder")
+    store = SweepRunStore(tmp_path / "new" / "folder")
     assert store.read(ABOUT) is None
     assert store.write(ABOUT, RUN) == RUN
-    assert RunStore(tmp_path / "new" / "folder").read(ABOUT) == RUN
+    assert SweepRunStore(tmp_path / "new" / "folder").read(ABOUT) == RUN
     assert store.read({**ABOUT, "lr": 0.2}) is None
 
 
 def test_a_finished_run_deletes_its_checkpoint(tmp_path: Path):
-    store = RunStore(tmp_path)
+    store = SweepRunStore(tmp_path)
     store.get_checkpoint_path(ABOUT).write_text("half")
     store.write(ABOUT, RUN)
     assert not store.get_checkpoint_path(ABOUT).exists()
@@ -34,7 +34,7 @@ def test_a_finished_run_deletes_its_checkpoint(tmp_path: Path):
 
 @pytest.mark.parametrize("text", ["", '{"about": ', "[]", '{"about": {}, "run": {}}', '{"run": {}}'])
 def test_a_file_that_is_damaged_or_another_run_is_none(tmp_path: Path, text: str):
-    store = RunStore(tmp_path)
+    store = SweepRunStore(tmp_path)
     store.write(ABOUT, RUN)
     (file,) = (tmp_path / "runs").iterdir()
     file.write_text(text)
@@ -50,4 +50,4 @@ def test_json_has_no_nan():
 def test_an_unwritable_folder_is_rejected(tmp_path: Path):
     (tmp_path / "file").write_text("")
     with pytest.raises(SettingsError, match="cannot be written"):
-        RunStore(tmp_path / "file")
+        SweepRunStore(tmp_path / "file")

@@ -26,7 +26,7 @@ def test_lists_are_read_each_value_once():
     ("text", "seeds"), [("3", [0, 1, 2]), ("1", [0]), ("4,7", [4, 7]), ("5,", [5]), ("0,0", [0])]
 )
 def test_seeds_are_a_number_of_them_or_a_list(text: str, seeds: list[int]):
-    assert SweepSettings(seeds=text).seed_numbers == seeds
+    assert SweepSettings(seeds=text).seed_list == seeds
 
 
 def test_a_rate_for_all_for_some_or_their_own():

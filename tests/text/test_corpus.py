@@ -134,8 +134,8 @@ def test_a_folder_uses_its_own_validation_file(tmp_path: Path) -> None:
     write(tmp_path / "valid.jsonl", lines("held out"))
     write(tmp_path / "test.jsonl", lines("never read"))
     settings = corpus.resolve(str(tmp_path))
-    assert [text for _, text in settings.train(0.1)] == [f"train {k}" for k in range(50)]
-    assert list(settings.valid(0.1)) == ["held out"]
+    assert [text for _, text in settings.iter_train_documents(0.1)] == [f"train {k}" for k in range(50)]
+    assert list(settings.iter_valid_documents(0.1)) == ["held out"]
 
 
 def test_names_that_only_begin_like_a_split_are_trained_on(tmp_path: Path) -> None:
@@ -143,18 +143,18 @@ def test_names_that_only_begin_like_a_split_are_trained_on(tmp_path: Path) -> No
     write(tmp_path / "validity.txt", "b")
     write(tmp_path / "validation-00000-of-00001.txt", "c")
     settings = corpus.resolve(str(tmp_path))
-    assert [text for _, text in settings.train(0.5)] == ["a", "b"]
-    assert list(settings.valid(0.5)) == ["c"]
+    assert [text for _, text in settings.iter_train_documents(0.5)] == ["a", "b"]
+    assert list(settings.iter_valid_documents(0.5)) == ["c"]
 
 
 def test_the_split_by_position_is_disjoint_and_complete_and_can_be_entered_anywhere(tmp_path: Path) -> None:
     texts = [f"document {k}" for k in range(103)]
     settings = corpus.resolve(str(write(tmp_path / "a.jsonl", lines(*texts))))
-    train = list(settings.train(0.05))
-    valid = list(settings.valid(0.05))
+    train = list(settings.iter_train_documents(0.05))
+    valid = list(settings.iter_valid_documents(0.05))
     assert sorted([text for _, text in train] + valid) == sorted(texts)
     assert len(valid) == 5
-    assert list(settings.train(0.05, skip=40)) == [pair for pair in train if pair[0] >= 40]
+    assert list(settings.iter_train_documents(0.05, skip=40)) == [pair for pair in train if pair[0] >= 40]
 
 
 @pytest.mark.parametrize("fraction", [0.0, -0.1, 0.9, 1.0])
@@ -176,15 +176,15 @@ def test_a_saved_dataset(tmp_path: Path) -> None:
     rows = datasets.Dataset.from_dict({"text": ["a", None, "b", "c"]})
     rows.save_to_disk(str(tmp_path / "saved"))
     settings = corpus.resolve(str(tmp_path / "saved"))
-    assert [text for _, text in settings.train(0.25)] == ["a", "", "c"]
-    assert list(settings.valid(0.25)) == ["b"]
+    assert [text for _, text in settings.iter_train_documents(0.25)] == ["a", "", "c"]
+    assert list(settings.iter_valid_documents(0.25)) == ["b"]
     with pytest.raises(DataError, match="no column 'body'"):
         corpus.resolve(str(tmp_path / "saved"), "body")
 
 
 def test_the_text_of_the_package_is_there() -> None:
     settings = corpus.resolve(None)
-    assert sum(len(text) for _, text in settings.train(0.05)) > 300_000
+    assert sum(len(text) for _, text in settings.iter_train_documents(0.05)) > 300_000
     assert (corpus.TINY.parent / "NOTICE.md").exists()
 
 
@@ -203,7 +203,7 @@ def test_splits_are_told_by_name_and_logged(tmp_path: Path, caplog, pattern: str
     write(tmp_path / ".ipynb_checkpoints" / "a.txt", "hidden")
     with caplog.at_level("INFO", logger="hf_decentral.text"):
         found = corpus.resolve(str(tmp_path))
-    assert (list(found.documents(0)), list(found.valid(0.1))) == (["train"], ["valid"])
+    assert (list(found.documents(0)), list(found.iter_valid_documents(0.1))) == (["train"], ["valid"])
     assert f"validation: {pattern.format('valid')}; unused: {pattern.format('test')}" in caplog.text
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.text.metrics import bleu, meteor, path
+from hf_decentral.text.metrics import bleu, get_metric_script_path, meteor
 from tests.text import small_wordnet
 
 PREDICTIONS = [
@@ -41,7 +41,7 @@ def no_network(event, arguments):
 
 sys.addaudithook(no_network)
 import evaluate
-from hf_decentral.text.metrics import path
+from hf_decentral.text.metrics import get_metric_script_path
 from hf_decentral.text.decentral_bleu import DecentralBleu
 
 given = json.load(open(sys.argv[1]))
@@ -50,7 +50,7 @@ both = {"predictions": given["predictions"], "references": given["references"]}
 result = {"names": {}}
 
 for name in options:
-    metric = evaluate.load(path(name), cache_dir=given["cache"])
+    metric = evaluate.load(get_metric_script_path(name), cache_dir=given["cache"])
     result["names"][name] = metric.name
     result[name] = metric.compute(**both, **options[name])
 
@@ -65,7 +65,7 @@ def worker(rank, queue):
     told = {}
     for name in options:
         metric = evaluate.load(
-            path(name), num_process=3, process_id=rank, experiment_id="three", cache_dir=given["cache"]
+            get_metric_script_path(name), num_process=3, process_id=rank, experiment_id="three", cache_dir=given["cache"]
         )
         told[name] = metric.compute(**mine, **options[name])
     queue.put((rank, told))
@@ -166,6 +166,6 @@ def test_the_functions_need_neither_evaluate_nor_torch(tmp_path):
 
 
 def test_the_files_for_evaluate():
-    assert Path(path("bleu")).is_file() and Path(path("meteor")).is_file()
+    assert Path(get_metric_script_path("bleu")).is_file() and Path(get_metric_script_path("meteor")).is_file()
     with pytest.raises(SettingsError, match="mean 'bleu'"):
-        path("blue")
+        get_metric_script_path("blue")

@@ -66,8 +66,8 @@ def test_every_document_is_packed_once_whole_and_in_order(
     assert len(packed.train) > 0 and len(packed.valid) > 0
     total = sum(len(text.encode()) + 1 for text in texts if text)
     assert len(packed.train) + len(packed.valid) == total
-    train = [text for _, text in source.train(fraction) if text]
-    valid = [text for text in source.valid(fraction) if text]
+    train = [text for _, text in source.iter_train_documents(fraction) if text]
+    valid = [text for text in source.iter_valid_documents(fraction) if text]
     if train and valid:
         assert documents_in(packed.train) == train
         assert documents_in(packed.valid) == valid
@@ -191,7 +191,7 @@ def test_threads_give_the_tokens_of_a_serial_pass_with_progress(tmp_path: Path, 
     tokenizer = tokenizers.load_tokenizer("bpe:300", source, 0.1, str(tmp_path))
     tokenizer.backend_tokenizer.enable_truncation(4)
     packed = packing.tokenize_and_cache_corpus(source, tokenizer, 0.1, str(tmp_path))
-    serial = packing.tokenize((text for _, text in source.train(0.1)), tokenizer)
+    serial = packing.tokenize((text for _, text in source.iter_train_documents(0.1)), tokenizer)
     assert packed.train.tolist() == [token for tokens in serial for token in tokens]
     assert f"{len(packed.train) + len(packed.valid):,} tokens" in capsys.readouterr().err
 

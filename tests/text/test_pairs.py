@@ -13,7 +13,7 @@ import pytest
 
 from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.text import load_pairs
-from hf_decentral.text.pairs import clean
+from hf_decentral.text.pairs import normalize_to_one_line
 
 ROWS = [("One.", "Eins."), ("Two.", "Zwei."), ("Three.", "Drei.")]
 
@@ -68,8 +68,10 @@ def test_marks_line_ends_and_controls(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["a\vb", "a\x1cb", "a\x85b", "a\r\n\r\nb", "a\u2029b", "a \u200b b"])
 def test_a_clean_text_is_one_line(text: str) -> None:
-    assert len(clean(text).splitlines()) == 1 and clean(clean(text)) == clean(text)
-    assert clean(text).replace("\u200b", "").split() == ["a", "b"]
+    assert len(normalize_to_one_line(text).splitlines()) == 1 and normalize_to_one_line(
+        normalize_to_one_line(text)
+    ) == normalize_to_one_line(text)
+    assert normalize_to_one_line(text).replace("\u200b", "").split() == ["a", "b"]
 
 
 def test_blank_sides_are_dropped_from_training_only_and_equal_ones_kept(

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.text import load_pairs, load_vocabulary
-from hf_decentral.text.pairs import clean
+from hf_decentral.text.pairs import normalize_to_one_line
 from hf_decentral.text.tokenizer import MIN_PAIR_VOCABULARY
 
 ODD = [
@@ -34,13 +34,13 @@ def back(vocabulary: Any, text: str) -> str:
 
 @pytest.mark.parametrize("text", ODD)
 def test_odd_text_comes_back(vocabulary: Any, text: str) -> None:
-    assert back(vocabulary, text) == clean(text)
+    assert back(vocabulary, text) == normalize_to_one_line(text)
 
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(text=st.text())
 def test_any_text_comes_back(vocabulary: Any, text: str) -> None:
-    text = clean(text)
+    text = normalize_to_one_line(text)
     tokens = vocabulary(text)["input_ids"]
     assert back(vocabulary, text) == text
     assert tokens[-1] == vocabulary.eos_token_id

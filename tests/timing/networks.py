@@ -49,7 +49,7 @@ class Network:
         self._took = np.zeros(len(self.hosts))
         self._luck = np.random.default_rng(0)
 
-    def time_transfer(self, action: Callable[[], bool], repeats: int, together: bool = False) -> Times:
+    def time_transfer(self, action: Callable[[], bool], repeats: int, use_barrier: bool = False) -> Times:
         results = []
         for _ in range(repeats):
             action()

@@ -12,19 +12,19 @@ import torch
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.assumed import (
     UNCERTAINTY,
-    Figures,
+    NominalClusterSpec,
     assume_cluster,
     count_workers_per_host,
     format_lognormal_spec,
     get_parameter_count,
-    override_figures,
+    override_measurements,
 )
 from hf_decentral.timing.candidates import estimate_averaging_cost
 from hf_decentral.timing.cluster import parse_distribution
 from hf_decentral.timing.units import MODELS
 from tests.timing.clusters import CODINGS, GPT2, cluster
 
-FIGURES = Figures(GPT2, hosts=4, workers_per_host=4, link="25gbit", step_seconds=0.245)
+FIGURES = NominalClusterSpec(GPT2, hosts=4, workers_per_host=4, link="25gbit", step_seconds=0.245)
 
 
 def test_a_step_keeps_its_length():
@@ -65,7 +65,7 @@ def test_missing_figures_are_named(changes, lacks):
 
 
 def test_one_worker_needs_no_link():
-    assert assume_cluster(Figures(GPT2, step_seconds=0.245)).workers == 1
+    assert assume_cluster(NominalClusterSpec(GPT2, step_seconds=0.245)).workers == 1
 
 
 @pytest.mark.parametrize("changes", [{"hosts": 0}, {"workers_per_host": -1}, {"hosts": 5000}])
@@ -76,14 +76,14 @@ def test_figures_out_of_range_are_refused(changes):
 
 def test_without_overrides_the_measurement_is_unchanged():
     measured = cluster(hosts=2, each=2, codings=CODINGS)
-    same, notes = override_figures(measured, Figures())
+    same, notes = override_measurements(measured, NominalClusterSpec())
     assert same == replace(measured, cluster=replace(measured.cluster, compute="constant(0.246)"))
     assert notes == []
 
 
 def test_more_hosts_are_extrapolated_and_said_to_be():
     measured = cluster(hosts=2, each=2, slow={3: 2.0})
-    more, notes = override_figures(measured, Figures(hosts=8))
+    more, notes = override_measurements(measured, NominalClusterSpec(hosts=8))
     assert more.workers == 16 and count_workers_per_host(more) == [2] * 8
     assert more.cluster.slow == {3: 2.0}
     assert "2 x 2 workers were measured" in notes[0] and "8 x 2 are extrapolated" in notes[0]
@@ -92,32 +92,34 @@ def test_more_hosts_are_extrapolated_and_said_to_be():
 
 
 def test_fewer_workers_lose_the_slow_one():
-    less, notes = override_figures(cluster(hosts=4, slow={3: 2.0}), Figures(hosts=2))
+    less, notes = override_measurements(cluster(hosts=4, slow={3: 2.0}), NominalClusterSpec(hosts=2))
     assert less.cluster.slow == {}
     assert "[3]" in notes[1]
 
 
 def test_links_that_were_not_measured_are_asked_for():
     with pytest.raises(SettingsError, match="--link"):
-        override_figures(cluster(hosts=1, each=4), Figures(hosts=2))
+        override_measurements(cluster(hosts=1, each=4), NominalClusterSpec(hosts=2))
     with pytest.raises(SettingsError, match="--intra-link"):
-        override_figures(cluster(hosts=4), Figures(workers_per_host=2))
-    more, _ = override_figures(cluster(hosts=4), Figures(workers_per_host=2, intra_link="160gbit"))
+        override_measurements(cluster(hosts=4), NominalClusterSpec(workers_per_host=2))
+    more, _ = override_measurements(
+        cluster(hosts=4), NominalClusterSpec(workers_per_host=2, intra_link="160gbit")
+    )
     assert more.cluster.inside == "160gbit"
 
 
 def test_uneven_hosts_need_a_full_layout():
     uneven = replace(cluster(hosts=3), cluster=replace(cluster(hosts=3).cluster, hosts=(0, 0, 1)))
     with pytest.raises(SettingsError, match="2,1"):
-        override_figures(uneven, Figures(hosts=4))
-    assert override_figures(uneven, Figures(hosts=4, workers_per_host=1))[0].workers == 4
+        override_measurements(uneven, NominalClusterSpec(hosts=4))
+    assert override_measurements(uneven, NominalClusterSpec(hosts=4, workers_per_host=1))[0].workers == 4
 
 
 def test_another_model_needs_its_step():
     measured = cluster(codings=CODINGS)
     with pytest.raises(SettingsError, match="--step-seconds"):
-        override_figures(measured, Figures(parameter_bytes=40e6))
-    result, _ = override_figures(measured, Figures(parameter_bytes=40e6, step_seconds=0.5))
+        override_measurements(measured, NominalClusterSpec(parameter_bytes=40e6))
+    result, _ = override_measurements(measured, NominalClusterSpec(parameter_bytes=40e6, step_seconds=0.5))
     assert result.work.local_seconds == pytest.approx(2 * measured.work.local_seconds)
     assert result.work.codings["int8"].before_seconds == pytest.approx(2 * CODINGS["int8"].before_seconds)
     assert result.work.codings["int8"].payload == CODINGS["int8"].payload
@@ -127,8 +129,8 @@ def test_another_model_needs_its_step():
 
 def test_another_dtype_drops_the_measured_codec_costs():
     """Eight bits are a quarter of float32 and half of bfloat16."""
-    result, _ = override_figures(
-        cluster(codings=CODINGS), Figures(parameter_bytes=40e6, step_seconds=0.5, dtype="bfloat16")
+    result, _ = override_measurements(
+        cluster(codings=CODINGS), NominalClusterSpec(parameter_bytes=40e6, step_seconds=0.5, dtype="bfloat16")
     )
     coded = estimate_averaging_cost(result, "int8")
     assert coded is not None and coded.payload == pytest.approx(0.5, rel=0.05)
@@ -136,32 +138,41 @@ def test_another_dtype_drops_the_measured_codec_costs():
 
 
 def test_the_same_model_needs_none():
-    result, _ = override_figures(cluster(), Figures(parameter_bytes=20.1e6))
+    result, _ = override_measurements(cluster(), NominalClusterSpec(parameter_bytes=20.1e6))
     assert result.work.parameter_bytes == 20e6
 
 
 def test_another_spread_keeps_the_mean():
-    result, _ = override_figures(cluster(compute="lognormal(0.2, 0.1)"), Figures(step_cv=0.5))
+    result, _ = override_measurements(cluster(compute="lognormal(0.2, 0.1)"), NominalClusterSpec(step_cv=0.5))
     assert result.cluster.distribution.mean == pytest.approx(0.2 * math.exp(0.005))
-    constant, _ = override_figures(cluster(compute="lognormal(0.2, 0.1)"), Figures(step_cv=0.0))
+    constant, _ = override_measurements(
+        cluster(compute="lognormal(0.2, 0.1)"), NominalClusterSpec(step_cv=0.0)
+    )
     assert constant.cluster.distribution.kind == "constant"
 
 
 def test_a_link_that_was_never_measured_has_a_usual_latency():
     """What measures one host writes a latency of 0 between hosts, and the same the other way round."""
     one = cluster(hosts=1, each=4, link="none", latency=0.0)
-    more, _ = override_figures(one, Figures(hosts=4, link="25gbit"))
+    more, _ = override_measurements(one, NominalClusterSpec(hosts=4, link="25gbit"))
     assert more.cluster.latency == 30e-6 and more.cluster.inside_latency == one.cluster.inside_latency
-    assert override_figures(one, Figures(hosts=4, link="25gbit", latency=0.0))[0].cluster.latency == 0
+    assert (
+        override_measurements(one, NominalClusterSpec(hosts=4, link="25gbit", latency=0.0))[0].cluster.latency
+        == 0
+    )
     apart = cluster(hosts=4, inside="none", inside_latency=0.0)
     assert (
-        override_figures(apart, Figures(workers_per_host=2, intra_link="160gbit"))[0].cluster.inside_latency
+        override_measurements(apart, NominalClusterSpec(workers_per_host=2, intra_link="160gbit"))[
+            0
+        ].cluster.inside_latency
         == 5e-6
     )
 
 
 def test_links_and_latency_are_replaced():
-    result, notes = override_figures(cluster(), Figures(link="10gbit", latency=1e-3, slow={0: 3.0}))
+    result, notes = override_measurements(
+        cluster(), NominalClusterSpec(link="10gbit", latency=1e-3, slow={0: 3.0})
+    )
     assert (result.cluster.link, result.cluster.latency, result.cluster.slow) == ("10gbit", 1e-3, {0: 3.0})
     assert notes == []
 

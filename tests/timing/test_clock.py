@@ -36,7 +36,7 @@ def loops(cluster: Cluster, rounds: Topology, order: str, steps: int, comm: floa
     """The recursion worker by worker, where every message takes ``comm`` seconds."""
     times = [0.0] * rounds.workers
     for step in range(steps):
-        computing = [cluster.seconds_of(i, step) for i in range(rounds.workers)]
+        computing = [cluster.draw_worker_seconds(i, step) for i in range(rounds.workers)]
         begun = [t + c for t, c in zip(times, computing, strict=True)] if order == "atc" else times
         after = []
         for i, own in enumerate(times):
@@ -111,7 +111,7 @@ def test_nobody_waits_in_idle_rounds():
     clock = Clock(NOISY, 5)
     for _ in range(10):
         go(clock, Round.identity(5))
-    alone = [sum(NOISY.seconds_of(i, step) for step in range(10)) for i in range(5)]
+    alone = [sum(NOISY.draw_worker_seconds(i, step) for step in range(10)) for i in range(5)]
     assert clock.times.tolist() == pytest.approx(alone)
 
 

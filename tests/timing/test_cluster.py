@@ -11,7 +11,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.timing.cluster import (
     Cluster,
     Distribution,
-    RandomStream,
+    RandomStreamId,
     draw_uniform,
     draw_uniforms,
     parse_distribution,
@@ -95,18 +95,18 @@ def test_a_draw_depends_on_seed_step_and_worker_alone(text: str):
     cluster = Cluster(text, slow={3: 2.0})
     few, many = cluster.seconds(7, 11, seed=5), cluster.seconds(1000, 11, seed=5)
     assert (few == many[:7]).all()
-    assert [cluster.seconds_of(i, 11, seed=5) for i in range(40)] == many[:40].tolist()
+    assert [cluster.draw_worker_seconds(i, 11, seed=5) for i in range(40)] == many[:40].tolist()
 
 
 def test_other_seeds_steps_and_purposes_are_other_numbers():
-    one = draw_uniforms(0, 0, 50, RandomStream.COMPUTE)
+    one = draw_uniforms(0, 0, 50, RandomStreamId.COMPUTE)
     for other in (
-        draw_uniforms(1, 0, 50, RandomStream.COMPUTE),
-        draw_uniforms(0, 1, 50, RandomStream.COMPUTE),
-        draw_uniforms(0, 0, 50, RandomStream.PARTNER),
+        draw_uniforms(1, 0, 50, RandomStreamId.COMPUTE),
+        draw_uniforms(0, 1, 50, RandomStreamId.COMPUTE),
+        draw_uniforms(0, 0, 50, RandomStreamId.PARTNER),
     ):
         assert not np.intersect1d(one, other).size
-    assert 0 < draw_uniform(-1, 0, 0, RandomStream.COMPUTE) < 1  # any whole number may be a seed
+    assert 0 < draw_uniform(-1, 0, 0, RandomStreamId.COMPUTE) < 1  # any whole number may be a seed
 
 
 def test_a_straggler_is_slow_by_its_factor():

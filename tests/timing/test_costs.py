@@ -22,9 +22,9 @@ from hf_decentral._former.costs import (
     ring_all_reduce,
 )
 from hf_decentral.timing.cluster import Cluster, parse_distribution
-from hf_decentral.timing.iteration import Method, StepSimulation, simulate_step_breakdown
-from hf_decentral.timing.links import Links
-from hf_decentral.timing.measured import Measured, Work
+from hf_decentral.timing.iteration import StepTimeSimulator, SyncMethodSpec, simulate_step_breakdown
+from hf_decentral.timing.links import NetworkCostModel
+from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
 from hf_decentral.topology import Topology
 
 P = 8e6  # eight seconds a message at 8 Mbit/s
@@ -39,14 +39,16 @@ def cluster_of(per_host: int = 1, hosts: int = 2, **more) -> Cluster:
     return Cluster(**{**known, **more})
 
 
-def step_of(cluster: Cluster, method: Method, work: Work | None = None) -> float:
+def step_of(cluster: Cluster, method: SyncMethodSpec, work: ModelWorkload | None = None) -> float:
     workers = len(cluster.hosts or ())
-    return simulate_step_breakdown(Measured(workers, cluster, work or Work(P)), method).step_seconds
+    return simulate_step_breakdown(
+        ClusterProfile(workers, cluster, work or ModelWorkload(P)), method
+    ).step_seconds
 
 
 def rounds_of(cluster: Cluster, rounds: Topology) -> list[float]:
     """Seconds of each round on the links."""
-    links = Links(cluster, rounds.workers, rounds)
+    links = NetworkCostModel(cluster, rounds.workers, rounds)
     costs = [links.get_round_costs(round) for round in rounds.rounds()]
     return [max(0.0, cost.arrival_times(np.zeros(rounds.workers), P).max()) for cost in costs]
 
@@ -68,8 +70,8 @@ def test_the_halves_of_a_ring():
 @pytest.mark.parametrize("workers", [2, 3, 4, 8])
 def test_the_event_model_carries_a_mean_of_all_round_a_ring(workers: int):
     cluster = cluster_of(1, workers)
-    groups = Links(cluster, workers).estimate_all_reduce_costs().groups
-    assert groups.duration(P) == pytest.approx([ring_all_reduce(workers, P, NETWORK)], **EXACT)
+    groups = NetworkCostModel(cluster, workers).estimate_all_reduce_costs().groups
+    assert groups.estimate_seconds(P) == pytest.approx([ring_all_reduce(workers, P, NETWORK)], **EXACT)
 
 
 @pytest.mark.parametrize("share", [0.2, 0.5, 0.9])
@@ -77,18 +79,22 @@ def test_the_event_model_carries_a_mean_of_all_round_a_ring(workers: int):
     "compute", [1.0, 30.0]
 )  # a backward that hides nothing much, one that hides the first
 def test_an_all_reduce_in_two_buckets(share: float, compute: float):
-    work = Work(P, forward_share=0.25, local_seconds=0.125, pieces=((0.0, share), (1.0, 1 - share)))
+    work = ModelWorkload(P, forward_share=0.25, local_seconds=0.125, pieces=((0.0, share), (1.0, 1 - share)))
     first, rest = (ring_all_reduce(4, part * P, NETWORK) for part in (share, 1 - share))
     expected = all_reduce_step(compute, 0.75 * compute, first, rest) + 0.125
-    assert step_of(cluster_of(1, 4, compute=str(compute)), Method(), work) == pytest.approx(expected, **EXACT)
+    assert step_of(cluster_of(1, 4, compute=str(compute)), SyncMethodSpec(), work) == pytest.approx(
+        expected, **EXACT
+    )
 
 
 def test_an_average_that_needs_the_present_gradients_costs_what_its_all_reduce_would():
-    work = Work(P, local_seconds=0.125)
+    work = ModelWorkload(P, local_seconds=0.125)
     for workers in (3, 8):
         cluster = cluster_of(1, workers, compute="5")
-        inside = Method(topology.build("complete", workers))
-        assert step_of(cluster, inside, work) == pytest.approx(step_of(cluster, Method(), work), **EXACT)
+        inside = SyncMethodSpec(topology.build("complete", workers))
+        assert step_of(cluster, inside, work) == pytest.approx(
+            step_of(cluster, SyncMethodSpec(), work), **EXACT
+        )
 
 
 @pytest.mark.parametrize("compute", [1.0, 12.0, 60.0])
@@ -105,7 +111,7 @@ def test_steps_that_hide_their_exchange(compute: float, half_duplex: bool, piece
         "base_graph": [wire.both_ways(P)],
     }
     for name, seconds in exchanges.items():
-        method = Method(topology.build(name, 8), bucket_bytes=P / pieces, order="awc")
+        method = SyncMethodSpec(topology.build(name, 8), bucket_bytes=P / pieces, order="awc")
         expected = pytest.approx(gossip_step(compute, seconds), **EXACT)
         assert step_of(cluster, method) == expected, name
 
@@ -126,7 +132,7 @@ def test_an_average_of_two_hosts_by_shards(per_host: int, compute: float):
     rounds = topology.build("hierarchical", 2 * per_host, cluster.hosts)
     seconds = hierarchical_exchange(per_host, P, INSIDE, NETWORK)
     assert rounds_of(cluster, rounds) == pytest.approx([seconds] * rounds.period, **EXACT)
-    method = Method(rounds, bucket_bytes=P, order="awc")
+    method = SyncMethodSpec(rounds, bucket_bytes=P, order="awc")
     assert step_of(cluster, method) == pytest.approx(gossip_step(compute, [seconds]), **EXACT)
 
 
@@ -137,7 +143,7 @@ def test_the_two_rounds_of_aer(per_host: int, compute: float):
     rounds = topology.build("aer", 2 * per_host, cluster.hosts)
     seconds = aer_rounds(per_host, P, INSIDE, NETWORK)
     assert sorted(rounds_of(cluster, rounds)) == pytest.approx(sorted(seconds), **EXACT)
-    method = Method(rounds, bucket_bytes=P, order="awc")
+    method = SyncMethodSpec(rounds, bucket_bytes=P, order="awc")
     assert step_of(cluster, method) == pytest.approx(gossip_step(compute, seconds), **EXACT)
 
 
@@ -147,7 +153,7 @@ def test_four_hosts_of_aer_have_half_of_their_pairs_on_the_network_at_once():
     union, inside = aer_rounds(4, P, INSIDE, NETWORK)
     result = rounds_of(cluster, topology.build("aer", 16, cluster.hosts))
     assert result == pytest.approx([union] * 4, **EXACT)
-    method = Method(topology.build("aer", 16, cluster.hosts), bucket_bytes=P, order="awc")
+    method = SyncMethodSpec(topology.build("aer", 16, cluster.hosts), bucket_bytes=P, order="awc")
     assert (union + inside) / 2 <= step_of(cluster, method) <= union
 
 
@@ -158,7 +164,11 @@ LAWS = ["gaussian(1, 0.1)", "lognormal(1, 0.3)", "exponential(0.5, 0.5)", "empir
 @pytest.mark.parametrize("workers", [2, 8, 64])
 def test_a_barrier_waits_for_the_slowest(text: str, workers: int):
     """An all-reduce of next to nothing, 1,500 steps: within five standard errors."""
-    ends = StepSimulation(Cluster(text), Work(1.0), Method(), workers).simulate_end_times(1500).max(axis=1)
+    ends = (
+        StepTimeSimulator(Cluster(text), ModelWorkload(1.0), SyncMethodSpec(), workers)
+        .simulate_end_times(1500)
+        .max(axis=1)
+    )
     steps = np.diff(ends)
     error = 5 * steps.std() / math.sqrt(len(steps))
     assert abs(steps.mean() - expected_slowest(parse_distribution(text), workers)) <= error

@@ -27,7 +27,7 @@ from hf_decentral.timing.describe import (
     fit_distribution,
     group_gradients_by_ready_time,
 )
-from hf_decentral.timing.iteration import Method, simulate_step_breakdown
+from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
 from hf_decentral.timing.measured import (
     EQUAL_LAYERS,
     CompressionCost,
@@ -37,7 +37,7 @@ from hf_decentral.timing.measured import (
     read_cluster_file,
     write_cluster_file,
 )
-from hf_decentral.timing.timers import StepSummary
+from hf_decentral.timing.timers import StepTimeSummary
 from hf_decentral.topology import build
 
 READY = ((1.0, 100), (0.8, 300), (0.6, 100))
@@ -51,9 +51,9 @@ def same_draws() -> None:
     RNG.bit_generator.state = BEGIN
 
 
-def steps(seconds: float, jitter: float = 0.01, count: int = 60, ready=READY) -> StepSummary:
+def steps(seconds: float, jitter: float = 0.01, count: int = 60, ready=READY) -> StepTimeSummary:
     times = seconds * (1 + jitter * RNG.standard_normal(count))
-    return StepSummary(tuple(times), (0.01,) * count, 0.4, ready, sum(size for _, size in ready))
+    return StepTimeSummary(tuple(times), (0.01,) * count, 0.4, ready, sum(size for _, size in ready))
 
 
 def links(rate: float = 2e8) -> LinkEstimate:
@@ -89,7 +89,7 @@ def test_everything_lands_in_its_place(tmp_path: Path):
     write_cluster_file(tmp_path / "cluster.json", result)
     again = read_cluster_file(tmp_path / "cluster.json")
     assert again == result
-    assert simulate_step_breakdown(again, Method()).step_seconds > 0.13
+    assert simulate_step_breakdown(again, SyncMethodSpec()).step_seconds > 0.13
 
 
 def test_one_worker_and_no_codec_costs():
@@ -124,8 +124,11 @@ def test_a_consistently_faster_worker_is_found():
     assert result.cluster.slow == {k: pytest.approx(0.5, rel=0.01) for k in (1, 2, 5)}
     assert result.cluster.distribution.mean == pytest.approx(0.1, rel=0.01)
     # With All-Reduce and with gossip alike, all go at the pace of the slower ones.
-    saved = simulate_step_breakdown(result, Method()).step_seconds
-    assert simulate_step_breakdown(result, Method(build("ring", 8), order="awc")).step_seconds > 0.97 * saved
+    saved = simulate_step_breakdown(result, SyncMethodSpec()).step_seconds
+    assert (
+        simulate_step_breakdown(result, SyncMethodSpec(build("ring", 8), order="awc")).step_seconds
+        > 0.97 * saved
+    )
 
 
 def test_small_consistent_differences_are_found():
@@ -158,10 +161,10 @@ def test_small_gradients_are_taken_together_and_none_is_lost():
 
 
 def test_the_default_forward_share():
-    blind = StepSummary((0.1,), (0.0,), None, ((0.5, 8), (0.2, 8)), 16)
+    blind = StepTimeSummary((0.1,), (0.0,), None, ((0.5, 8), (0.2, 8)), 16)
     assert estimate_forward_time_fraction([blind]) == 0.2  # no gradient comes before backward
     assert estimate_forward_time_fraction(
-        [StepSummary((0.1,), (0.0,), None, ((0.9, 8),), 8)]
+        [StepTimeSummary((0.1,), (0.0,), None, ((0.9, 8),), 8)]
     ) == pytest.approx(1 / 3)
     assert estimate_forward_time_fraction([steps(0.1)]) == 0.4
 

@@ -23,14 +23,14 @@ from hf_decentral.timing.iteration import (
     DDP_BUCKET,
     DDP_FIRST,
     MIB,
-    Method,
-    StepSimulation,
     StepTimeBreakdown,
+    StepTimeSimulator,
+    SyncMethodSpec,
     estimate_quantized_all_reduce_costs,
     plan_ddp_buckets,
     simulate_step_breakdown,
 )
-from hf_decentral.timing.measured import CompressionCost, Measured, Work
+from hf_decentral.timing.measured import ClusterProfile, CompressionCost, ModelWorkload
 
 P = 1e6  # one second a message at 8 Mbit/s
 LAWS = ["0.5", "gaussian(0.5, 0.1)", "lognormal(0.5, 0.5)", "exponential(0.2, 0.3)", "empirical(0.3, 0.5, 2)"]
@@ -38,16 +38,20 @@ NAMES = ["complete", "ring", "one_peer_exponential", "base_graph", "aer", "hiera
 HOSTS = (0, 0, 0, 1, 1, 1)
 
 
-def behind(name: str, workers: int, hosts: tuple[int, ...] | None = None, size: float = P) -> Method:
+def behind(name: str, workers: int, hosts: tuple[int, ...] | None = None, size: float = P) -> SyncMethodSpec:
     """In one piece of ``size`` bytes."""
-    return Method(topology.build(name, workers, hosts), bucket_bytes=size, order="awc")
+    return SyncMethodSpec(topology.build(name, workers, hosts), bucket_bytes=size, order="awc")
 
 
-def steps_of(cluster: Cluster, method: Method, workers: int, steps: int = 40, work: Work | None = None):
-    return StepSimulation(cluster, work or Work(P), method, workers).simulate_end_times(steps)
+def steps_of(
+    cluster: Cluster, method: SyncMethodSpec, workers: int, steps: int = 40, work: ModelWorkload | None = None
+):
+    return StepTimeSimulator(cluster, work or ModelWorkload(P), method, workers).simulate_end_times(steps)
 
 
-def clock_steps(cluster: Cluster, method: Method, workers: int, steps: int = 40, seed: int = 0) -> np.ndarray:
+def clock_steps(
+    cluster: Cluster, method: SyncMethodSpec, workers: int, steps: int = 40, seed: int = 0
+) -> np.ndarray:
     """The same by the clock, which is told what workers send."""
     rounds = method.topology
     assert rounds is not None
@@ -56,7 +60,7 @@ def clock_steps(cluster: Cluster, method: Method, workers: int, steps: int = 40,
     for step in range(steps):
         begun = step - method.late_by
         sent = (
-            [RoundTraffic(rounds(begun), clock.links.get_round_costs(rounds(begun)).copies * P)]
+            [RoundTraffic(rounds(begun), clock.links.get_round_costs(rounds(begun)).mean_copies_sent * P)]
             if begun >= 0
             else []
         )
@@ -79,7 +83,7 @@ def test_one_piece_without_local_work_is_the_clock_step_for_step(name: str, text
 def test_idle_rounds_and_half_duplex_are_the_clock_too(order: str, late_by: int):
     cluster = Cluster("lognormal(0.5, 0.5)", link="8mbit", half_duplex=True, correlation=0.4)
     rounds = topology.every(3, topology.build("ring", 5))
-    method = Method(rounds, bucket_bytes=P, order=order, late_by=late_by)
+    method = SyncMethodSpec(rounds, bucket_bytes=P, order=order, late_by=late_by)
     np.testing.assert_allclose(steps_of(cluster, method, 5), clock_steps(cluster, method, 5), rtol=1e-12)
 
 
@@ -93,13 +97,13 @@ def test_idle_rounds_and_half_duplex_are_the_clock_too(order: str, late_by: int)
 )
 def test_fewer_senders_are_never_slower_on_the_same_draws(workers, seed, text, sparse, pieces):
     """With links that cost a sparse round no more than a mean of all: here none do."""
-    measured = [Cluster(text), Work(P, local_seconds=0.05, combine_seconds=0.0)]
+    measured = [Cluster(text), ModelWorkload(P, local_seconds=0.05, combine_seconds=0.0)]
     methods = [
-        Method(topology.build(sparse, workers), bucket_bytes=P / pieces, order="awc"),
-        Method(topology.build("complete", workers), bucket_bytes=P / pieces, order="awc"),
-        Method(topology.build("complete", workers)),  # needs the present gradients
+        SyncMethodSpec(topology.build(sparse, workers), bucket_bytes=P / pieces, order="awc"),
+        SyncMethodSpec(topology.build("complete", workers), bucket_bytes=P / pieces, order="awc"),
+        SyncMethodSpec(topology.build("complete", workers)),  # needs the present gradients
     ]
-    ends = [StepSimulation(*measured, method, workers, seed).simulate_end_times(25) for method in methods]
+    ends = [StepTimeSimulator(*measured, method, workers, seed).simulate_end_times(25) for method in methods]
     for less, more in pairwise(ends):
         assert (less <= more + 1e-9).all()
 
@@ -124,7 +128,7 @@ def test_more_of_anything_is_never_faster(name: str, after_all: bool, what: str,
             half_duplex=grown == "half",
             contention=f if grown == "contention" else 1.0,
         )
-        work = Work(
+        work = ModelWorkload(
             P * (f if grown == "bytes" else 1.0),
             local_seconds=0.05 * (f if grown == "local" else 1.0),
             combine_seconds=0.02 * (f if grown == "combine" else 1.0),
@@ -134,10 +138,10 @@ def test_more_of_anything_is_never_faster(name: str, after_all: bool, what: str,
             coding = CompressionCost(0.25, 0.03, 0.03)
         # As many pieces whatever the bytes.
         size = work.parameter_bytes / 4
-        method = Method(
+        method = SyncMethodSpec(
             topology.build(name, 6), coding, bucket_bytes=size, order="awc" if after_all else None
         )
-        return StepSimulation(cluster, work, method, 6).simulate_end_times(20)
+        return StepTimeSimulator(cluster, work, method, 6).simulate_end_times(20)
 
     assert (ends(what) >= ends("") - 1e-9).all()
 
@@ -146,17 +150,19 @@ def test_more_of_anything_is_never_faster(name: str, after_all: bool, what: str,
 def test_a_worker_that_is_always_slow_sets_the_pace(name: str):
     cluster = Cluster("1", slow={3: 2.5})
     assert simulate_step_breakdown(
-        Measured(8, cluster, Work(P)), behind(name, 8)
+        ClusterProfile(8, cluster, ModelWorkload(P)), behind(name, 8)
     ).step_seconds == pytest.approx(2.5)
 
 
 def test_slow_steps_of_the_one_or_the_other_average_out_but_those_of_all_do_not():
     """With correlation 1 everybody has the same times, and nothing is left to gain."""
     text = "lognormal(1, 0.5)"
-    methods = [Method(), behind("complete", 8), behind("ring", 8)]
+    methods = [SyncMethodSpec(), behind("complete", 8), behind("ring", 8)]
     own, common = (
         [
-            simulate_step_breakdown(Measured(8, Cluster(text, correlation=r), Work(1.0)), method, 600)
+            simulate_step_breakdown(
+                ClusterProfile(8, Cluster(text, correlation=r), ModelWorkload(1.0)), method, 600
+            )
             for method in methods
         ]
         for r in (0.0, 1.0)
@@ -173,7 +179,7 @@ def test_correlated_times_have_the_law_that_was_written(text: str, correlation: 
     """Over many steps, of which each brings one independent draw of what is common."""
     cluster = Cluster(text, correlation=correlation)
     times = np.array([cluster.seconds(4, step) for step in range(1500)])
-    assert [cluster.seconds_of(2, step) for step in range(5)] == pytest.approx(times[:5, 2].tolist())
+    assert [cluster.draw_worker_seconds(2, step) for step in range(5)] == pytest.approx(times[:5, 2].tolist())
     if cluster.distribution.kind == "constant":
         assert (times == 0.5).all()
         return
@@ -207,9 +213,10 @@ def test_a_known_example():
         if name == "alone":
             runs = [np.mean([cluster.seconds(8, step, seed) for step in range(400)]) for seed in range(12)]
         else:
-            method = behind(name, 8) if name else Method()
+            method = behind(name, 8) if name else SyncMethodSpec()
             runs = [
-                StepSimulation(cluster, Work(1.0), method, 8, seed).simulate_end_times(400).max() / 400
+                StepTimeSimulator(cluster, ModelWorkload(1.0), method, 8, seed).simulate_end_times(400).max()
+                / 400
                 for seed in range(12)
             ]
         assert abs(np.mean(runs) - expected) <= 3 * np.std(runs, ddof=1), name
@@ -220,29 +227,30 @@ def test_a_known_example():
 def test_averaging_hides_behind_the_wire(pieces: int, compute: float):
     """With ``h`` to average one of ``m`` buckets, equal workers take the longest of three ways: all buckets
     after computing, or after the first has come, or the last one after the wire; and then the local step."""
-    cluster, work = Cluster(str(compute), link="8mbit", latency=0.05), Work(P, 1 / 3, 0.6, 0.4)
+    cluster, work = Cluster(str(compute), link="8mbit", latency=0.05), ModelWorkload(P, 1 / 3, 0.6, 0.4)
     method = behind("one_peer_exponential", 8, size=P / pieces)
     h = 0.4 / pieces
     first, last = 0.05 + 1 / pieces, 0.05 + 1.0
     expected = max(compute + pieces * h, first + pieces * h, last + h) + 0.6
-    assert simulate_step_breakdown(Measured(8, cluster, work), method).step_seconds == pytest.approx(
+    assert simulate_step_breakdown(ClusterProfile(8, cluster, work), method).step_seconds == pytest.approx(
         expected, rel=1e-9
     )
 
 
 def test_what_does_not_hide_adds_up():
     """Adapt then combine: computing, the step, the wire, and the average of the last piece."""
-    cluster, work = Cluster("0.1", link="8mbit", latency=0.05), Work(P, 1 / 3, 0.6, 0.4)
+    cluster, work = Cluster("0.1", link="8mbit", latency=0.05), ModelWorkload(P, 1 / 3, 0.6, 0.4)
     for order in ("atc", "cta"):
-        method = Method(topology.build("one_peer_exponential", 8), bucket_bytes=P / 4, order=order)
-        result = simulate_step_breakdown(Measured(8, cluster, work), method).step_seconds
+        method = SyncMethodSpec(topology.build("one_peer_exponential", 8), bucket_bytes=P / 4, order=order)
+        result = simulate_step_breakdown(ClusterProfile(8, cluster, work), method).step_seconds
         assert result == pytest.approx(0.1 + 0.6 + 0.05 + 1.0 + 0.1)
 
 
 def test_gossip_encodes_and_decodes_in_sequence():
     cluster, coding = Cluster("0.1", link="8mbit", latency=0.05), CompressionCost(0.25, 0.3, 0.2)
     result = simulate_step_breakdown(
-        Measured(8, cluster, Work(P)), Method(topology.build("ring", 8), coding, P, "awc")
+        ClusterProfile(8, cluster, ModelWorkload(P)),
+        SyncMethodSpec(topology.build("ring", 8), coding, P, "awc"),
     )
     # Two neighbours share the link; two codes are read, the first one before the second has to be there.
     assert result.step_seconds == pytest.approx(0.3 + 0.05 + 2 * 0.25 + 2 * 0.2)
@@ -252,9 +260,9 @@ def test_gossip_encodes_and_decodes_in_sequence():
 def test_quantization_overlaps_with_backward():
     """With eight buckets the wire takes them one after the other; the last one is encoded after backward."""
     cluster, coding = Cluster("0.9", link="8mbit"), CompressionCost(0.125, 0.08, 0.16)
-    work = Work(8 * MIB, forward_share=1 / 3, pieces=tuple(((k + 1) / 8, 1 / 8) for k in range(8)))
-    method = Method(coding=coding, bucket_bytes=MIB, owned=True)
-    result = simulate_step_breakdown(Measured(4, cluster, work), method)
+    work = ModelWorkload(8 * MIB, forward_share=1 / 3, pieces=tuple(((k + 1) / 8, 1 / 8) for k in range(8)))
+    method = SyncMethodSpec(coding=coding, bucket_bytes=MIB, owned=True)
+    result = simulate_step_breakdown(ClusterProfile(4, cluster, work), method)
     sent = 2 * 3 / 4 * 0.125 * 8 * MIB
     assert result.sent_bytes == pytest.approx(sent)
     # A bucket is ready every 75 ms, and the wire takes 197 ms for it.
@@ -264,9 +272,9 @@ def test_quantization_overlaps_with_backward():
 def test_a_large_quantized_bucket_is_sent_in_chunks():
     """All gradients are ready at the end of backward; one piece is encoded while others are on the wire."""
     cluster, coding = Cluster("0.9", link="8mbit"), CompressionCost(0.125, 0.08, 0.16)
-    work = Work(8 * MIB, pieces=((1.0, 1.0),))
+    work = ModelWorkload(8 * MIB, pieces=((1.0, 1.0),))
     result = simulate_step_breakdown(
-        Measured(4, cluster, work), Method(coding=coding, bucket_bytes=MIB, owned=True)
+        ClusterProfile(4, cluster, work), SyncMethodSpec(coding=coding, bucket_bytes=MIB, owned=True)
     )
     assert result.step_seconds == pytest.approx(0.9 + 0.01 + result.sent_bytes / 1e6 + 0.02)
 
@@ -275,7 +283,7 @@ def test_gradients_are_quantized_only_between_hosts():
     """Sums inside are exact: all bytes go around twice."""
     cluster = Cluster("0.1", link="8mbit", hosts=(0, 0, 1, 1), inside="80mbit")
     costs = estimate_quantized_all_reduce_costs(cluster, 4, 0.125)
-    assert costs.copies * 0.125 * P == pytest.approx(2 * P + 0.125 * P / 2)
+    assert costs.mean_copies_sent * 0.125 * P == pytest.approx(2 * P + 0.125 * P / 2)
     assert costs.arrival_times(np.zeros(4), 0.125 * P) == pytest.approx([0.2 + 0.125] * 4)
     # Hosts of unequal size add up nothing inside: two of its workers share the link of a host.
     uneven = estimate_quantized_all_reduce_costs(replace(cluster, hosts=(0, 0, 1)), 3, 0.125)
@@ -313,7 +321,9 @@ def test_buckets_are_those_that_torch_makes(name: str, bias: bool, size: float):
     sizes = [p.numel() * p.element_size() for p in results]
     limits = [int(min(DDP_FIRST, size)), int(size)]
     theirs, _ = dist._compute_bucket_assignment_by_size(results, limits)
-    work = Work(sum(sizes), pieces=tuple(((k + 1) / len(sizes), s / sum(sizes)) for k, s in enumerate(sizes)))
+    work = ModelWorkload(
+        sum(sizes), pieces=tuple(((k + 1) / len(sizes), s / sum(sizes)) for k, s in enumerate(sizes))
+    )
     ours = plan_ddp_buckets(work, size)
     assert [share * sum(sizes) for _, share in ours] == pytest.approx(
         [sum(sizes[k] for k in bucket) for bucket in theirs]
@@ -336,14 +346,14 @@ def test_ddp_itself_makes_them_after_its_first_step():
     pieces = tuple(((k + 1) / len(sizes), size / sum(sizes)) for k, size in enumerate(sizes))
     ours = [
         round(share * sum(sizes))
-        for _, share in plan_ddp_buckets(Work(sum(sizes), pieces=pieces), DDP_BUCKET)
+        for _, share in plan_ddp_buckets(ModelWorkload(sum(sizes), pieces=pieces), DDP_BUCKET)
     ]
     assert ours == [int(size) for size in output.split(",")]
 
 
 def test_what_limits_a_step():
-    def limit(cluster: Cluster, method: Method) -> StepTimeBreakdown:
-        return simulate_step_breakdown(Measured(8, cluster, Work(P)), method)
+    def limit(cluster: Cluster, method: SyncMethodSpec) -> StepTimeBreakdown:
+        return simulate_step_breakdown(ClusterProfile(8, cluster, ModelWorkload(P)), method)
 
     assert limit(Cluster("5", link="8mbit"), behind("ring", 8)).limited_by == "compute"
     slow_link = limit(Cluster("0.1", link="8mbit"), behind("ring", 8))
@@ -351,7 +361,7 @@ def test_what_limits_a_step():
     assert slow_link.wire_seconds == pytest.approx(1.9) and slow_link.straggler_seconds == pytest.approx(0)
     straggler = limit(Cluster("1", slow={0: 2.0}), behind("ring", 8))
     assert straggler.limited_by == "stragglers" and straggler.straggler_seconds == pytest.approx(1.0)
-    drawn = limit(Cluster("lognormal(1, 0.5)"), Method())
+    drawn = limit(Cluster("lognormal(1, 0.5)"), SyncMethodSpec())
     assert drawn.limited_by == "stragglers"
     parts = drawn.compute_seconds + drawn.wire_seconds + drawn.straggler_seconds
     assert parts == pytest.approx(drawn.step_seconds)
@@ -366,23 +376,30 @@ def test_the_bytes_of_a_step():
         "hierarchical": 1.75,
     }.items():
         assert (
-            simulate_step_breakdown(Measured(8, cluster, Work(P)), behind(name, 8, cluster.hosts)).sent_bytes
+            simulate_step_breakdown(
+                ClusterProfile(8, cluster, ModelWorkload(P)), behind(name, 8, cluster.hosts)
+            ).sent_bytes
             == copies * P
         )
-    assert simulate_step_breakdown(Measured(8, cluster, Work(P)), Method()).sent_bytes == 1.75 * P
-    rare = Method(topology.every(4, topology.build("ring", 8)), order="awc")
-    assert simulate_step_breakdown(Measured(8, cluster, Work(P)), rare).sent_bytes == 0.5 * P
+    assert (
+        simulate_step_breakdown(ClusterProfile(8, cluster, ModelWorkload(P)), SyncMethodSpec()).sent_bytes
+        == 1.75 * P
+    )
+    rare = SyncMethodSpec(topology.every(4, topology.build("ring", 8)), order="awc")
+    assert simulate_step_breakdown(ClusterProfile(8, cluster, ModelWorkload(P)), rare).sent_bytes == 0.5 * P
 
 
 def test_a_single_worker_waits_for_nobody():
-    work = Work(P, local_seconds=0.25)
-    for method in (Method(), behind("complete", 1), behind("ring", 1)):
-        result = simulate_step_breakdown(Measured(1, Cluster("1", link="8mbit", latency=1.0), work), method)
+    work = ModelWorkload(P, local_seconds=0.25)
+    for method in (SyncMethodSpec(), behind("complete", 1), behind("ring", 1)):
+        result = simulate_step_breakdown(
+            ClusterProfile(1, Cluster("1", link="8mbit", latency=1.0), work), method
+        )
         assert result.step_seconds == pytest.approx(1.25) and result.sent_bytes == 0
 
 
 def test_what_cannot_be_timed():
     with pytest.raises(SettingsError, match="steps"):
-        StepSimulation(Cluster(), Work(P), Method(), 4).simulate_end_times(0)
+        StepTimeSimulator(Cluster(), ModelWorkload(P), SyncMethodSpec(), 4).simulate_end_times(0)
     with pytest.raises(SettingsError, match="hosts"):
-        StepSimulation(replace(Cluster(), hosts=(0, 1)), Work(P), Method(), 4)
+        StepTimeSimulator(replace(Cluster(), hosts=(0, 1)), ModelWorkload(P), SyncMethodSpec(), 4)

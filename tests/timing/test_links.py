@@ -11,7 +11,7 @@ import torch
 from hf_decentral import topology
 from hf_decentral.rounds import Round
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.links import Links
+from hf_decentral.timing.links import NetworkCostModel
 
 P, L = 1e6, 0.01
 NETWORK = Cluster(link="8mbit", latency=L)
@@ -28,7 +28,10 @@ def arrivals(
 ) -> list[float]:
     begun = np.array(ready if ready is not None else [0.0] * round.workers)
     return (
-        Links(cluster, round.workers, rounds).get_round_costs(round, coded).arrival_times(begun, P).tolist()
+        NetworkCostModel(cluster, round.workers, rounds)
+        .get_round_costs(round, coded)
+        .arrival_times(begun, P)
+        .tolist()
     )
 
 
@@ -91,7 +94,7 @@ def test_shards_leave_a_host_once():
     rounds = topology.build("hierarchical", 4, hosts)
     expected = 2 * (0.001 + 0.05) + L + 1
     assert arrivals(HOSTS, rounds(0), rounds=rounds) == pytest.approx([expected] * 4)
-    assert Links(HOSTS, 4, rounds).get_round_costs(rounds(0)).copies == 1.5
+    assert NetworkCostModel(HOSTS, 4, rounds).get_round_costs(rounds(0)).mean_copies_sent == 1.5
 
 
 @pytest.mark.parametrize(
@@ -110,7 +113,7 @@ def test_hosts_with_a_card_for_each_worker():
     """32 Mbit/s for four workers, of which each reaches 8."""
     hosts = (0,) * 4 + (1,) * 4
     cluster = Cluster(link="32mbit", latency=L, hosts=hosts, alone=0.25)
-    assert Links(cluster, 8).pair_seconds(0, 4, P) == pytest.approx(1 + L)
+    assert NetworkCostModel(cluster, 8).estimate_pair_exchange_seconds(0, 4, P) == pytest.approx(1 + L)
     pairs = [(k, k + 4) for k in range(4)]
     for several in (pairs[:1], pairs[:3], pairs):
         result = arrivals(cluster, Round.average(several, 8))
@@ -132,15 +135,15 @@ def test_a_link_on_which_two_workers_reach_less_than_one():
 
 
 def test_a_pair_outside_of_rounds():
-    links = Links(HOSTS, 4)
-    assert links.pair_seconds(0, 1, P) == pytest.approx(0.101)
-    assert links.pair_seconds(1, 2, P) == pytest.approx(1 + L)
+    links = NetworkCostModel(HOSTS, 4)
+    assert links.estimate_pair_exchange_seconds(0, 1, P) == pytest.approx(0.101)
+    assert links.estimate_pair_exchange_seconds(1, 2, P) == pytest.approx(1 + L)
 
 
 DELAY, RATE = 1e-3, 1e6  # seconds, and bytes per second of 8mbit
 
 
-def tree(links: Links) -> tuple[float, float]:
+def tree(links: NetworkCostModel) -> tuple[float, float]:
     """Latency and seconds per byte."""
     groups = links.estimate_all_reduce_costs().groups
     return groups.latency[0, 1], groups.per_byte[0, 1]
@@ -149,10 +152,12 @@ def tree(links: Links) -> tuple[float, float]:
 @pytest.mark.parametrize("workers", [2, 4, 8, 100, 1024])
 @pytest.mark.parametrize("size", [0.0, 1e3, 1e5, 1e8])
 def test_it_is_the_lesser_of_two_closed_forms(workers, size):
-    groups = Links(Cluster(link="8mbit", latency=DELAY), workers).estimate_all_reduce_costs().groups
+    groups = (
+        NetworkCostModel(Cluster(link="8mbit", latency=DELAY), workers).estimate_all_reduce_costs().groups
+    )
     ring = 2 * (workers - 1) * (DELAY + size / workers / RATE)
     tree = 2 * math.ceil(math.log2(workers)) * DELAY + 2 * size / RATE
-    assert groups.duration(size) == pytest.approx([min(ring, tree)])
+    assert groups.estimate_seconds(size) == pytest.approx([min(ring, tree)])
 
 
 def test_inside_a_host_a_chain_leads_to_the_tree():
@@ -160,13 +165,13 @@ def test_inside_a_host_a_chain_leads_to_the_tree():
     cluster = Cluster(
         link="8mbit", latency=DELAY, hosts=(0,) * 4 + (1,) * 4, inside="80mbit", inside_latency=1e-4
     )
-    latency, per_byte = tree(Links(cluster, 8))
+    latency, per_byte = tree(NetworkCostModel(cluster, 8))
     assert latency == pytest.approx(2 * (3 * 1e-4 + DELAY))
     assert per_byte == pytest.approx(2 / RATE)
 
 
 def test_what_a_library_was_measured_to_need_stretches_bytes_only():
-    quick = Links(Cluster(link="8mbit", latency=DELAY), 8)
-    slow = Links(Cluster(link="8mbit", latency=DELAY, collective=1.5), 8)
+    quick = NetworkCostModel(Cluster(link="8mbit", latency=DELAY), 8)
+    slow = NetworkCostModel(Cluster(link="8mbit", latency=DELAY, collective=1.5), 8)
     assert tree(slow)[0] == tree(quick)[0]
     assert np.isclose(tree(slow)[1], 1.5 * tree(quick)[1])

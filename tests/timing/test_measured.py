@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.cluster import Cluster, parse_distribution
-from hf_decentral.timing.iteration import Method, simulate_step_breakdown
+from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
 from hf_decentral.timing.measured import (
     EQUAL_LAYERS,
+    ClusterProfile,
     CompressionCost,
-    Measured,
     MessageTiming,
-    Work,
+    ModelWorkload,
     fit_latency_and_rate,
     fit_link_estimate,
     read_cluster_file,
@@ -44,7 +44,7 @@ def pieces(draw: Any) -> tuple[tuple[float, float], ...]:
 
 
 @st.composite
-def clusters(draw: Any) -> Measured:
+def clusters(draw: Any) -> ClusterProfile:
     workers = draw(st.integers(1, 9))
     cluster = Cluster(
         draw(laws),
@@ -63,27 +63,29 @@ def clusters(draw: Any) -> Measured:
     codings = st.dictionaries(
         st.text(max_size=9), st.builds(CompressionCost, above, seconds, seconds), max_size=3
     )
-    handled = {field.name: draw(seconds) for field in fields(Work) if field.name.endswith("_seconds")}
+    handled = {
+        field.name: draw(seconds) for field in fields(ModelWorkload) if field.name.endswith("_seconds")
+    }
     shape = {"pieces": draw(pieces()), "codings": draw(codings)}
-    work = Work(draw(above), draw(st.floats(0, 0.99)), **handled, **shape)
+    work = ModelWorkload(draw(above), draw(st.floats(0, 0.99)), **handled, **shape)
     about = draw(st.dictionaries(st.text(max_size=9), st.text(max_size=9) | st.lists(seconds, max_size=3)))
     spread = draw(st.dictionaries(st.sampled_from(["compute", "link", "inside"]), st.floats(0, 2)))
-    return Measured(workers, cluster, work, draw(st.text(max_size=20)), spread, about)
+    return ClusterProfile(workers, cluster, work, draw(st.text(max_size=20)), spread, about)
 
 
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(measured=clusters())
-def test_what_is_written_is_read(measured: Measured, tmp_path: Path):
+def test_what_is_written_is_read(measured: ClusterProfile, tmp_path: Path):
     path = tmp_path / "cluster.json"
     write_cluster_file(path, measured)
     assert read_cluster_file(path) == measured
     assert [item.name for item in tmp_path.iterdir()] == [path.name]
 
 
-KNOWN = Measured(
+KNOWN = ClusterProfile(
     4,
     Cluster("gaussian(0.1, 0.01)", {1: 2.0}, "1gbit", 0.001, (0, 0, 1, 1), "10gbit", 0.0001, correlation=0.5),
-    Work(4e6, 0.25, 0.01, 0.002, codings={"int8": CompressionCost(0.27, 0.001, 0.002)}),
+    ModelWorkload(4e6, 0.25, 0.01, 0.002, codings={"int8": CompressionCost(0.27, 0.001, 0.002)}),
     "a model",
     {"compute": 0.02},
 )
@@ -186,16 +188,16 @@ def test_what_is_no_such_file_is_refused(text: str | bytes, tmp_path: Path):
 )
 def test_invalid_work_is_refused(wrong: dict[str, Any]):
     with pytest.raises(SettingsError):
-        Work(**{"parameter_bytes": 1.0, **wrong})
+        ModelWorkload(**{"parameter_bytes": 1.0, **wrong})
 
 
 def test_zero_workers_are_refused():
     with pytest.raises(SettingsError, match="workers"):
-        Measured(0, Cluster(), Work(1.0))
+        ClusterProfile(0, Cluster(), ModelWorkload(1.0))
 
 
 def test_hosts_are_named_or_one_each():
-    assert Measured(3, Cluster(), Work(1.0)).hosts == (0, 1, 2)
+    assert ClusterProfile(3, Cluster(), ModelWorkload(1.0)).hosts == (0, 1, 2)
     assert KNOWN.hosts == (0, 0, 1, 1)
     assert sum(share for _, share in EQUAL_LAYERS) == pytest.approx(1) and EQUAL_LAYERS[-1][0] == 1
 
@@ -203,18 +205,23 @@ def test_hosts_are_named_or_one_each():
 @pytest.mark.parametrize("text", ["0.1", "gaussian(0.1, 0.01)", "lognormal(0.1, 0.5)", "empirical(0.1, 0.5)"])
 def test_a_cluster_twice_as_slow_takes_twice_as_long(text: str):
     """Where local work is none: the same draws, stretched."""
-    measured = Measured(4, Cluster(text, {}, "1gbit", 1e-3, (0, 0, 1, 1), "10gbit", 1e-4), Work(1e7))
+    measured = ClusterProfile(
+        4, Cluster(text, {}, "1gbit", 1e-3, (0, 0, 1, 1), "10gbit", 1e-4), ModelWorkload(1e7)
+    )
     slow = measured.stretched(2, 2, 2)
     assert slow.cluster.distribution.mean == pytest.approx(2 * parse_distribution(text).mean)
     assert bits_per_second(slow.cluster.link) == pytest.approx(0.5e9)
-    for method in (Method(), Method(topology.build("aer", 4, measured.hosts), bucket_bytes=4e6, order="awc")):
+    for method in (
+        SyncMethodSpec(),
+        SyncMethodSpec(topology.build("aer", 4, measured.hosts), bucket_bytes=4e6, order="awc"),
+    ):
         times = [simulate_step_breakdown(item, method).step_seconds for item in (measured, slow)]
         assert times[1] == pytest.approx(2 * times[0], rel=1e-6)
 
 
 def test_stretching_by_nothing_changes_no_time_and_no_link_stays_none():
-    measured = Measured(2, Cluster("0.1"), Work(1e6))
-    assert measured.stretched() == Measured(2, Cluster("constant(0.1)"), Work(1e6))
+    measured = ClusterProfile(2, Cluster("0.1"), ModelWorkload(1e6))
+    assert measured.stretched() == ClusterProfile(2, Cluster("constant(0.1)"), ModelWorkload(1e6))
     assert measured.stretched(link=3).cluster.link == "none"
 
 
@@ -262,7 +269,7 @@ def test_repeats_that_were_disturbed_do_not_make_a_link_slower():
 def test_a_row_has_quartiles_and_a_line_the_spread_of_its_largest_sizes():
     small = summarize_message_timings(1000, [1.0, 2.0, 9.0])
     assert (small.seconds, small.low, small.high, small.repeats) == (2.0, 1.5, 5.5, 3)
-    assert small.spread == pytest.approx(2.0)
+    assert small.relative_iqr == pytest.approx(2.0)
     rows = [small, MessageTiming(2000, 4.0, 3.9, 4.1, 5), MessageTiming(4000, 8.0, 7.8, 8.6, 5)]
     result = fit_link_estimate(rows, [1.0])
     assert result.spread == pytest.approx(0.1)

@@ -12,8 +12,8 @@ from hf_decentral.bench.calibrate import predict_step_time_without_overhead
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing import measured as files
 from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.iteration import Method, simulate_step_time
-from hf_decentral.timing.measured import CompressionCost, Measured, Work
+from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_time
+from hf_decentral.timing.measured import ClusterProfile, CompressionCost, ModelWorkload
 
 OVERHEADS = {
     "message_overhead_seconds": 0.01,
@@ -21,7 +21,7 @@ OVERHEADS = {
     "collective_overhead_seconds": 0.03,
     "allreduce_overhead_seconds": 0.07,
 }
-WORK = Work(1e6, **OVERHEADS)
+WORK = ModelWorkload(1e6, **OVERHEADS)
 HOSTS = (0, 0, 1, 1)
 
 
@@ -29,8 +29,8 @@ def step(name: str | None, workers: int = 4, coding: CompressionCost | None = No
     """Of workers that compute for a second, on links that take no time."""
     cluster = Cluster("1", hosts=hosts)
     rounds = None if name is None else topology.build(name, workers, hosts)
-    method = Method(rounds, coding, bucket_bytes=1e6, order=None if rounds is None else "awc")
-    return simulate_step_time(Measured(workers, cluster, WORK), method)[0]
+    method = SyncMethodSpec(rounds, coding, bucket_bytes=1e6, order=None if rounds is None else "awc")
+    return simulate_step_time(ClusterProfile(workers, cluster, WORK), method)[0]
 
 
 @pytest.mark.parametrize(
@@ -57,14 +57,14 @@ def test_encoded_payloads_are_smaller_messages():
 def test_exchanges_by_shards_are_collectives():
     rounds = topology.build("hierarchical", 4, HOSTS)
     longer = step("hierarchical", hosts=HOSTS) - 1
-    method = Method(rounds, bucket_bytes=1e6, order="awc")
-    copies = simulate_step_time(Measured(4, Cluster("1", hosts=HOSTS), WORK), method)[1] / 1e6
+    method = SyncMethodSpec(rounds, bucket_bytes=1e6, order="awc")
+    copies = simulate_step_time(ClusterProfile(4, Cluster("1", hosts=HOSTS), WORK), method)[1] / 1e6
     assert longer == pytest.approx(0.03 * copies) and copies > 0
 
 
 def test_the_overhead_of_a_variant_brings_its_own_prediction_to_what_was_measured():
     cluster = Cluster("1", link="80mbit")
-    there = Measured(4, cluster, Work(1e6, local_seconds=0.01, combine_seconds=0.002))
+    there = ClusterProfile(4, cluster, ModelWorkload(1e6, local_seconds=0.01, combine_seconds=0.002))
     for name, overhead, copies in (
         ("one_peer_exponential", "message_overhead_seconds", 1.0),
         ("ring", "fanout_overhead_seconds", 2.0),
@@ -78,7 +78,7 @@ def test_the_overhead_of_a_variant_brings_its_own_prediction_to_what_was_measure
 
 
 def test_they_are_kept_and_are_never_below_0(tmp_path: Path):
-    there = Measured(4, Cluster("1"), WORK)
+    there = ClusterProfile(4, Cluster("1"), WORK)
     files.write_cluster_file(tmp_path / "cluster.json", there)
     assert files.read_cluster_file(tmp_path / "cluster.json").work == WORK
     with pytest.raises(SettingsError, match="collective_overhead_seconds"):
@@ -86,7 +86,7 @@ def test_they_are_kept_and_are_never_below_0(tmp_path: Path):
 
 
 def test_files_with_the_former_names_are_read(tmp_path: Path):
-    there = Measured(4, Cluster("1", contention=1.3), WORK)
+    there = ClusterProfile(4, Cluster("1", contention=1.3), WORK)
     files.write_cluster_file(tmp_path / "cluster.json", there)
     text = (tmp_path / "cluster.json").read_text(encoding="utf-8")
     for old, new in files.RENAMED_KEYS.items():

@@ -19,9 +19,9 @@ from hf_decentral.bench import doctor
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing import choose, plan
-from hf_decentral.timing.assumed import Figures, assume_cluster
+from hf_decentral.timing.assumed import NominalClusterSpec, assume_cluster
 from hf_decentral.timing.candidates import list_candidates
-from hf_decentral.timing.iteration import Method, simulate_step_breakdown
+from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
 from hf_decentral.timing.measured import read_cluster_file, write_cluster_file
 from hf_decentral.timing.planning import (
     SCALING_TOPOLOGIES,
@@ -105,7 +105,7 @@ def test_all_reduce_has_the_buckets_that_hide_it_best():
     planned = plan(cluster(link="5gbit"), averagings=["plain", "bf16"])
     base, advice = rows(planned)["allreduce", "plain"], planned.recommendation
     assert base.ddp_bucket_mb == 1
-    assert base.step_seconds < simulate_step_breakdown(cluster(link="5gbit"), Method()).step_seconds
+    assert base.step_seconds < simulate_step_breakdown(cluster(link="5gbit"), SyncMethodSpec()).step_seconds
     assert "(--topology allreduce --ddp_bucket_cap_mb 1)" in advice.why
     assert rows(plan_for(link="400gbit"))["allreduce", "plain"].ddp_bucket_mb is None
 
@@ -313,14 +313,14 @@ def test_half_precision_parameters_gain_nothing_by_bf16():
 
 
 def test_hosts_double():
-    points = predict_scaling(cluster(hosts=3, each=2), most=64)
+    points = predict_scaling(cluster(hosts=3, each=2), max_hosts=64)
     assert sorted({point.workers for point in points}) == [2, 4, 8, 16, 32, 64]
     assert {point.topology for point in points} == {"allreduce", *SCALING_TOPOLOGIES}
     assert all(0 < point.efficiency <= 1.0001 for point in points)
 
 
 def test_a_paired_exchange_costs_the_same_with_many():
-    points = predict_scaling(cluster(link="200mbit"), most=512, topologies=["one_peer_exponential"])
+    points = predict_scaling(cluster(link="200mbit"), max_hosts=512, topologies=["one_peer_exponential"])
     pairs = [point.step_seconds for point in points if point.topology == "one_peer_exponential"]
     assert max(pairs) == pytest.approx(min(pairs), rel=0.01)
     reduced = [point.step_seconds for point in points if point.topology == "allreduce"]
@@ -330,25 +330,25 @@ def test_a_paired_exchange_costs_the_same_with_many():
 
 
 def test_only_what_was_asked_for_where_it_can_be_had():
-    points = predict_scaling(cluster(hosts=4), ["hypercube", "ring"], ["int8"], most=8)
+    points = predict_scaling(cluster(hosts=4), ["hypercube", "ring"], ["int8"], max_hosts=8)
     assert {(point.topology, point.codec) for point in points} == {
         ("allreduce", "plain"),
         ("allreduce", "int8"),
         ("hypercube", "int8"),
         ("ring", "int8"),
     }
-    odd = predict_scaling(cluster(hosts=2, each=3), ["hypercube"], most=12)
+    odd = predict_scaling(cluster(hosts=2, each=3), ["hypercube"], max_hosts=12)
     assert {point.topology for point in odd} == {"allreduce"}
 
 
 def test_one_host_tells_nothing_of_a_network():
     with pytest.raises(SettingsError, match="--link"):
         predict_scaling(cluster(hosts=1, each=4, link="none"))
-    assert predict_scaling(cluster(hosts=1, each=4), most=8)
+    assert predict_scaling(cluster(hosts=1, each=4), max_hosts=8)
 
 
 def test_slow_workers_stay_slow():
-    points = predict_scaling(cluster(slow={0: 2.0}), most=16, topologies=["ring"])
+    points = predict_scaling(cluster(slow={0: 2.0}), max_hosts=16, topologies=["ring"])
     assert all(point.efficiency < 0.55 for point in points)
 
 
@@ -408,7 +408,9 @@ def test_hosts_must_be_even():
 
 @pytest.mark.parametrize("link", ["1gbit", "4gbit"])
 def test_the_advice_flips_at_the_break_even_step_ratio(link):
-    cluster = assume_cluster(Figures(parameter_bytes=496e6, hosts=4, link=link, step_seconds=0.245))
+    cluster = assume_cluster(
+        NominalClusterSpec(parameter_bytes=496e6, hosts=4, link=link, step_seconds=0.245)
+    )
     compared = {"topologies": ["one_peer_exponential"], "averagings": ["int4"]}
     price = plan(cluster, **compared).gossip_break_even
     advice = [plan(cluster, **compared, prices={"gossip": p}).recommendation for p in (price, price + 0.01)]
@@ -417,6 +419,6 @@ def test_the_advice_flips_at_the_break_even_step_ratio(link):
 
 def test_no_step_ratio_favours_gossip_on_a_fast_network():
     cluster = assume_cluster(
-        Figures(parameter_bytes=4e6, hosts=4, link="100gbit", step_seconds=0.5, step_cv=0.0)
+        NominalClusterSpec(parameter_bytes=4e6, hosts=4, link="100gbit", step_seconds=0.5, step_cv=0.0)
     )
     assert plan(cluster, topologies=["ring"]).gossip_break_even is None

@@ -11,7 +11,7 @@ from torch import nn
 
 from hf_decentral.bench.models import EmulatedModel
 from hf_decentral.engine import decentralize
-from hf_decentral.timing.timers import MAX_RECORDS, StepRecord, StepTimer, summarize_step_records
+from hf_decentral.timing.timers import MAX_RECORDS, StepPhaseTimer, StepPhaseTimes, summarize_step_records
 
 
 def loop(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, passes: int = 1) -> None:
@@ -44,7 +44,7 @@ def test_the_parts_of_a_step(gossips: bool):
     if gossips:
         decentralize(optimizer, "complete", model=model)
     before = hooks_of(model, optimizer)
-    timer = StepTimer(optimizer, model)
+    timer = StepPhaseTimer(optimizer, model)
     loop(model, optimizer, 5)
     records = timer.records
     assert len(records) == 4  # nothing tells when the first one began
@@ -70,7 +70,7 @@ def test_the_parts_of_a_step(gossips: bool):
 def test_micro_batches_are_one_step_and_the_last_forward_counts():
     model = emulated()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    timer = StepTimer(optimizer, model)
+    timer = StepPhaseTimer(optimizer, model)
     loop(model, optimizer, 3, passes=2)
     assert len(timer.records) == 2
     for record in timer.records:
@@ -82,7 +82,7 @@ def test_micro_batches_are_one_step_and_the_last_forward_counts():
 def test_without_a_model_forward_is_not_known_and_other_optimizers_do_not_count():
     model, other = emulated(0.003), nn.Linear(2, 2)
     optimizer, stranger = (torch.optim.SGD(m.parameters(), lr=0.1) for m in (model, other))
-    timer = StepTimer(optimizer)
+    timer = StepPhaseTimer(optimizer)
     loop(model, optimizer, 2)
     other(torch.ones(2)).sum().backward()
     stranger.step()
@@ -93,7 +93,7 @@ def test_without_a_model_forward_is_not_known_and_other_optimizers_do_not_count(
 def test_a_step_with_an_evaluation_and_what_was_before_clear_are_left_out():
     model = emulated(0.003)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    timer = StepTimer(optimizer, model)
+    timer = StepPhaseTimer(optimizer, model)
     loop(model, optimizer, 3)
     model.eval()
     model(torch.zeros(1))
@@ -114,7 +114,7 @@ def test_a_step_that_raised_and_one_that_calls_the_one_above():
 
     model = emulated(0.003)
     optimizer = Twice(model.parameters(), lr=0.1)
-    timer = StepTimer(optimizer, model)
+    timer = StepPhaseTimer(optimizer, model)
     loop(model, optimizer, 3)
     assert len(timer.records) == 2
 
@@ -134,7 +134,7 @@ def test_frozen_and_unused_parameters():
     model.layers[0].requires_grad_(False)
     unused = nn.Parameter(torch.zeros(3))
     optimizer = torch.optim.SGD([*model.parameters(), unused], lr=0.1)
-    timer = StepTimer(optimizer, model)
+    timer = StepPhaseTimer(optimizer, model)
     loop(model, optimizer, 3)
     assert all(
         len(record.ready_seconds) == 16 and math.isnan(record.ready_seconds[-1]) for record in timer.records
@@ -146,14 +146,14 @@ def test_frozen_and_unused_parameters():
 def test_old_steps_are_forgotten():
     layer = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(layer.parameters(), lr=0.0)
-    timer = StepTimer(optimizer)
+    timer = StepPhaseTimer(optimizer)
     for _ in range(MAX_RECORDS + 10):
         optimizer.step()
     assert len(timer.records) == MAX_RECORDS
 
 
 def test_a_summary_takes_medians():
-    records = [StepRecord(2.0, 1.0, [2.0, math.nan], 0.1), StepRecord(4.0, 1.0, [3.0, math.nan], 0.2)]
+    records = [StepPhaseTimes(2.0, 1.0, [2.0, math.nan], 0.1), StepPhaseTimes(4.0, 1.0, [3.0, math.nan], 0.2)]
     steps = summarize_step_records(records, [8, 4])
     assert steps.compute_seconds == (2.0, 4.0) and steps.local_seconds == (0.1, 0.2)
     assert steps.forward_share == pytest.approx(0.375)
@@ -165,7 +165,7 @@ def test_a_summary_takes_medians():
 def test_on_a_gpu_the_stream_is_timed():
     model = nn.Sequential(*(nn.Linear(2048, 2048) for _ in range(8))).cuda()
     optimizer = torch.optim.AdamW(model.parameters())
-    timer = StepTimer(optimizer, model)
+    timer = StepPhaseTimer(optimizer, model)
     x = torch.randn(4096, 2048, device="cuda")
     torch.cuda.synchronize()
     began = time.perf_counter()
@@ -187,4 +187,4 @@ def test_on_a_gpu_the_stream_is_timed():
 def test_the_dtype_is_that_of_most_bytes():
     model = nn.Sequential(nn.Linear(8, 8, dtype=torch.bfloat16), nn.Linear(8, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    assert StepTimer(optimizer).summarize().dtype == torch.bfloat16  # 144 bytes against 36
+    assert StepPhaseTimer(optimizer).summarize().dtype == torch.bfloat16  # 144 bytes against 36

@@ -89,6 +89,6 @@ def test_a_released_transport_keeps_no_threads_files_or_groups():
 
 
 def test_a_background_thread_ends_with_its_owner():
-    thread = BackgroundThread().begin(threading.current_thread)()
+    thread = BackgroundThread().submit(threading.current_thread)()
     thread.join(60)
     assert not thread.is_alive()

@@ -232,5 +232,5 @@ def test_workers_that_disagree_on_the_hosts_raise() -> None:
 
 def test_a_job_submitted_by_a_background_job_runs_at_once() -> None:
     background = BackgroundThread()
-    inner = background.begin(lambda: background.begin(lambda: 7)())
+    inner = background.submit(lambda: background.submit(lambda: 7)())
     assert inner() == 7

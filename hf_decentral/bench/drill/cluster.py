@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral import run
-from hf_decentral.bench.drill.plan import LIGHTHOUSE, Drill
-from hf_decentral.bench.namespaces import DEVICE, Namespaces
-from hf_decentral.elastic.lighthouse import serve
+from hf_decentral.bench.drill.plan import LIGHTHOUSE, FaultDrillSettings
+from hf_decentral.bench.namespaces import DEVICE, NamespaceHosts
+from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import LaunchError, no_traceback
 from hf_decentral.network import split_address
 
@@ -31,7 +31,7 @@ _PRELOAD = [
 _RENDEZVOUS = "is_host=0,last_call_timeout=3,keep_alive_interval=1,keep_alive_max_attempt=5"
 
 
-def preload() -> None:
+def preload_libraries() -> None:
     """Import the training libraries once in the fork server, so that each emulated host starts within a
     second.
     """
@@ -40,23 +40,23 @@ def preload() -> None:
     multiprocessing.set_forkserver_preload(_PRELOAD)
 
 
-class _PartitionableNetwork(Namespaces):
-    def path(self, host: int) -> str:
+class _PartitionableNetwork(NamespaceHosts):
+    def get_namespace_path(self, host: int) -> str:
         return f"/run/netns/{self._name}n{host}"
 
-    def connect(self, host: int, connected: bool) -> None:
+    def set_connected(self, host: int, connected: bool) -> None:
         """Attach a host to the bridge or detach it; detached, its link stays up but drops all packets."""
         bridge = ["master", f"{self._name}b"] if connected else ["nomaster"]
         self._run_in_bridge_namespace("ip", "link", "set", f"{self._name}p{host}", *bridge)
 
 
-class Cluster:
+class EmulatedCluster:
     """Starts, signals and disconnects the host and coordinator processes of a fault-injection test.
 
     All of them are killed when the ``ExitStack`` given to it closes.
     """
 
-    def __init__(self, drill: Drill, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, drill: FaultDrillSettings, folder: Path, stack: ExitStack) -> None:
         self._drill, self._folder = drill, folder
         self._context = multiprocessing.get_context("forkserver")
         self._network: _PartitionableNetwork | None = None
@@ -69,7 +69,7 @@ class Cluster:
 
     def _kill_all_processes(self) -> None:
         for target in list(self.processes):
-            self.signal(target, signal.SIGKILL)
+            self.send_signal(target, signal.SIGKILL)
 
     def _get_host_index(self, target: int | str) -> int:
         return target if isinstance(target, int) else self._drill.hosts
@@ -81,7 +81,7 @@ class Cluster:
         """Return the path of an emulated host's log file."""
         return self._folder / f"{target}.log"
 
-    def start(self, target: int | str) -> None:
+    def start_process(self, target: int | str) -> None:
         """Start the processes of an emulated host, given by its index, or of the coordinator.
 
         A restarted coordinator keeps its address.
@@ -112,27 +112,27 @@ class Cluster:
                 ) from None
 
     def _fork_process(self, target: int | str, *call: Any) -> None:
-        namespace = self._network.path(self._get_host_index(target)) if self._network else ""
+        namespace = self._network.get_namespace_path(self._get_host_index(target)) if self._network else ""
         process = self._context.Process(
             target=_run_in_own_session, args=(namespace, self.get_log_path(target), *call)
         )
         process.start()
         self.processes[target] = process
 
-    def signal(self, target: int | str, number: signal.Signals) -> None:
+    def send_signal(self, target: int | str, signum: signal.Signals) -> None:
         """Send a POSIX signal to all processes of an emulated host."""
         if (process := self.processes.get(target)) is None:
             return
         with suppress(ProcessLookupError):
-            os.killpg(process.pid, number)
-        if number == signal.SIGKILL:
+            os.killpg(process.pid, signum)
+        if signum == signal.SIGKILL:
             process.kill()  # it may not have its own process group yet
             self.processes.pop(target).join()
 
-    def connect(self, target: int | str, connected: bool) -> None:
+    def set_connected(self, target: int | str, connected: bool) -> None:
         """Connect an emulated host to the network or disconnect it, to simulate a network partition."""
         if self._network is not None:
-            self._network.connect(self._get_host_index(target), connected)
+            self._network.set_connected(self._get_host_index(target), connected)
 
 
 def _run_in_own_session(namespace: str, log: Path, main: Callable[..., None], *args: Any) -> None:
@@ -157,19 +157,19 @@ def _kill_self_when_parent_exits() -> None:
         os.killpg(os.getpid(), signal.SIGKILL)
 
 
-def _run_coordinator(drill: Drill, bind_address: str, address_pipe: Connection) -> None:
+def _run_coordinator(drill: FaultDrillSettings, bind_address: str, address_pipe: Connection) -> None:
     from hf_decentral.elastic.group import open_store  # the drill itself does without torch
 
     with ExitStack() as stack:
         if drill.mode == LIGHTHOUSE:
-            address = stack.enter_context(serve(bind_address, drill.heartbeat_timeout))
+            address = stack.enter_context(serve_lighthouse(bind_address, drill.heartbeat_timeout))
         else:
             _store, address = open_store(split_address(bind_address)[0])
         address_pipe.send_bytes(address.encode())
         threading.Event().wait()
 
 
-def _run_host(drill: Drill, slot: int, coordinator: str, address: str, folder: Path) -> None:
+def _run_host(drill: FaultDrillSettings, slot: int, coordinator: str, address: str, folder: Path) -> None:
     """Run one host's training script with ``hf_decentral.run``.
 
     It runs under torchrun, unless the host is a single process coordinated by torchft's lighthouse.

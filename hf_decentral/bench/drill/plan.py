@@ -40,7 +40,7 @@ class Fault:
 
 
 @dataclass
-class Drill:
+class FaultDrillSettings:
     """The settings of a fault-injection test, which are the flags of scripts/fault_drill.py."""
 
     hosts: int = field(default=3, metadata={"help": "number of slots"})
@@ -61,7 +61,7 @@ class Drill:
     seed: int = field(default=0, metadata={"help": "seed of the weights, the data order and the faults"})
     faults: list[Fault] = field(default_factory=list)
 
-    def schedule(self) -> list[Fault]:
+    def build_fault_schedule(self) -> list[Fault]:
         """Validate the settings, and return the faults to inject in the order in which they occur."""
         least = {"hosts": 3 if self.random_faults else 1, "steps": max(1, 4 * self.random_faults), "width": 1}
         least |= {"processes": 1, "sleep": 0, "latency": 0, "random_faults": 0, "seed": 0}

@@ -13,32 +13,38 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.bench.drill.cluster import Cluster
-from hf_decentral.bench.drill.plan import DONOR, LIGHTHOUSE, Drill, Fault
-from hf_decentral.bench.drill.summary import Event, summarize
+from hf_decentral.bench.drill.cluster import EmulatedCluster
+from hf_decentral.bench.drill.plan import DONOR, LIGHTHOUSE, Fault, FaultDrillSettings
+from hf_decentral.bench.drill.summary import Event, summarize_drill
 
 _SIGNALS = {"kill": signal.SIGKILL, "term": signal.SIGTERM, "stop": signal.SIGSTOP}
 _LAST_STEPS = 10  # these are slowed down more and more while a host is on its way back
 _HANG_SECONDS = 120.0
 
 
-def run_drill(drill: Drill, show: Callable[[Event], None] = lambda event: None) -> dict[str, Any]:
+def run_drill(
+    drill: FaultDrillSettings, show: Callable[[Event], None] = lambda event: None
+) -> dict[str, Any]:
     """Run a small training while injecting the scheduled faults, and return a summary of how it recovered.
 
     ``show`` is called with every event except the training steps.
     """
-    faults = drill.schedule()
+    faults = drill.build_fault_schedule()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drill")))
         listener = stack.enter_context(socket.create_server(str(folder / "socket"), family=socket.AF_UNIX))
-        runner = _FaultInjectionRunner(drill, faults, Cluster(drill, folder, stack), show)
+        runner = _FaultInjectionRunner(drill, faults, EmulatedCluster(drill, folder, stack), show)
         runner.run(listener)
-    return summarize(drill, runner.events)
+    return summarize_drill(drill, runner.events)
 
 
 class _FaultInjectionRunner:
     def __init__(
-        self, drill: Drill, faults: list[Fault], cluster: Cluster, show: Callable[[Event], None]
+        self,
+        drill: FaultDrillSettings,
+        faults: list[Fault],
+        cluster: EmulatedCluster,
+        show: Callable[[Event], None],
     ) -> None:
         self._drill, self._faults, self._cluster, self._show = drill, faults, cluster, show
         self.events: list[Event] = []
@@ -55,7 +61,7 @@ class _FaultInjectionRunner:
 
     def run(self, listener: socket.socket) -> None:
         for target in (LIGHTHOUSE, *self._returning):
-            self._cluster.start(target)
+            self._cluster.start_process(target)
         self._began = time.monotonic()
         connections: list[Any] = [listener]
         while self._get_live_hosts() or (self._step >= 0 and self._faults and self._faults[0].kind == "join"):
@@ -127,16 +133,16 @@ class _FaultInjectionRunner:
             self._down[target] = fault.kind
             self._returning.discard(target)
             if fault.kind == "cut":
-                cluster.connect(target, False)
+                cluster.set_connected(target, False)
             elif fault.kind in _SIGNALS:
-                cluster.signal(target, _SIGNALS[fault.kind])
+                cluster.send_signal(target, _SIGNALS[fault.kind])
         elif kind := self._down.pop(target, None):
             self._step_at = self._elapsed_seconds()
             self._returning |= {target} - {LIGHTHOUSE}
-            cluster.connect(target, True)
-            cluster.signal(target, signal.SIGKILL if kind == "term" else signal.SIGCONT)
+            cluster.set_connected(target, True)
+            cluster.send_signal(target, signal.SIGKILL if kind == "term" else signal.SIGCONT)
             if target not in cluster.processes:
-                cluster.start(target)
+                cluster.start_process(target)
 
     def _release_waiting_hosts(self) -> None:
         for connection, event in list(self._held.items()):
@@ -155,7 +161,7 @@ class _FaultInjectionRunner:
             del self._cluster.processes[slot]
             self._returning.discard(slot)
             if code and self._drill.mode == "torchrun" and 0 <= self._step < self._drill.steps:
-                self._cluster.start(slot)  # as a job scheduler would
+                self._cluster.start_process(slot)  # as a job scheduler would
             elif code:
                 self._record_event(
                     {

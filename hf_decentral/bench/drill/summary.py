@@ -8,12 +8,12 @@ from dataclasses import asdict
 from itertools import pairwise
 from typing import Any
 
-from hf_decentral.bench.drill.plan import DONOR, KINDS, Drill
+from hf_decentral.bench.drill.plan import DONOR, KINDS, FaultDrillSettings
 
 Event = dict[str, Any]
 
 
-def summarize(drill: Drill, events: list[Event]) -> dict[str, Any]:
+def summarize_drill(drill: FaultDrillSettings, events: list[Event]) -> dict[str, Any]:
     """Summarize a fault-injection test from its events: recovery time, lost time and final losses.
 
     docs/architecture.md explains the fields.

@@ -30,7 +30,7 @@ class StepReporterCallback(transformers.TrainerCallback, logging.Handler):
         self._slot, self._sleep = slot, sleep
         self._drill = Client(f"{folder}/socket") if os.environ.get("LOCAL_RANK", "0") == "0" else None
 
-    def report(self, event: str, **details: Any) -> None:
+    def send_event(self, event: str, **details: Any) -> None:
         """Send an event to the fault-injecting process, and wait for its answer (local rank 0 only)."""
         if self._drill is not None:
             self._drill.send_bytes(json.dumps({"event": event, "slot": self._slot, **details}).encode())
@@ -41,7 +41,7 @@ class StepReporterCallback(transformers.TrainerCallback, logging.Handler):
         injects faults.
         """
         if hasattr(record, "event"):
-            self.report(record.event, message=record.getMessage())
+            self.send_event(record.event, message=record.getMessage())
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Report the step and a checksum of the training state to the fault injector, then sleep to emulate
@@ -52,12 +52,12 @@ class StepReporterCallback(transformers.TrainerCallback, logging.Handler):
         usage["files"] = process.num_fds()
         moments = [t for held in kwargs["optimizer"].state.values() for t in held.values()]
         rates = torch.tensor(kwargs["lr_scheduler"].get_last_lr())
-        total = checksum([*kwargs["model"].parameters(), *moments, rates])
-        self.report("step", step=state.global_step, checksum=total, usage=usage)
+        total = compute_checksum([*kwargs["model"].parameters(), *moments, rates])
+        self.send_event("step", step=state.global_step, checksum=total, usage=usage)
         time.sleep(self._sleep)
 
 
-def checksum(tensors: list[Any]) -> int:
+def compute_checksum(tensors: list[Any]) -> int:
     """Return a checksum that does not depend on the order of the tensors."""
     return sum(zlib.crc32(tensor.detach().numpy().tobytes()) for tensor in tensors)
 
@@ -92,11 +92,11 @@ def main(folder: str, slot: int, drill: dict[str, Any]) -> None:
     model = library.GPT2LMHeadModel(config)
     trainer = library.Trainer(model, args, train_dataset=make_markov_dataset(_ROWS, 0), callbacks=[reporter])
     trainer.train(resume_from_checkpoint=restarts and any(output.glob("checkpoint-*/trainer_state.json")))
-    reporter.report("trained", step=trainer.state.global_step)
+    reporter.send_event("trained", step=trainer.state.global_step)
     loss = trainer.evaluate(make_markov_dataset(_HELD_OUT, 1))["eval_loss"]
     trainer.save_model()
-    reporter.report(
-        "finished", loss=loss, steps=trainer.state.global_step, checksum=checksum(list(model.parameters())),
+    reporter.send_event(
+        "finished", loss=loss, steps=trainer.state.global_step, checksum=compute_checksum(list(model.parameters())),
         publishes=trainer.is_world_process_zero(),
     )  # fmt: skip
 
