@@ -227,15 +227,15 @@ def format_by_worker(problems: dict[int, str]) -> str:
     return "; ".join(f"worker {worker}: {text}" for worker, text in sorted(problems.items()))
 
 
-def worker_mismatch_error(subject: str, majority: str, others: dict[int, str]) -> MismatchError:
+def worker_mismatch_error(subject: str, majority: str, values_by_worker: dict[int, str]) -> MismatchError:
     """Return the error for workers that were started with different models or settings.
 
     Args:
         subject: what they disagree on.
         majority: the value on most workers.
-        others: the differing values, by rank.
+        values_by_worker: the differing values, by rank.
     """
-    differing = "; ".join(f"worker {worker} has {what}" for worker, what in sorted(others.items()))
+    differing = "; ".join(f"worker {worker} has {what}" for worker, what in sorted(values_by_worker.items()))
     return MismatchError(
         f"the workers disagree on {subject}: {differing}",
         f"expected {majority}, as on the other workers",

@@ -52,7 +52,7 @@ from hf_decentral.experiments.compare import time_to_loss
 from hf_decentral.files import read_config_value
 from hf_decentral.optimizers.accum_adam import AccumAdamW
 from hf_decentral.text import TextData, load_text
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 VOCABULARY = 2048
 CONTEXTS = 512  # validation sequences
@@ -211,7 +211,7 @@ def build_optimizer(run: Run, stack: StackedReplicas) -> torch.optim.Optimizer:
         order=run.order,
         averaging=run.averaging,
         model=stack,
-        transport=Memory(run.workers),
+        transport=InMemoryTransport(run.workers),
     )
 
 

@@ -35,7 +35,7 @@ from hf_decentral.checkpoint.folder import lacks_averaged_weights
 from hf_decentral.errors import DataError, SettingsError, no_traceback
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.preparing import wait_for_data_preparation
-from hf_decentral.experiments.recipe import at_least, option, parse
+from hf_decentral.experiments.recipe import check_minimums, option, parse
 from hf_decentral.experiments.trainer_log import MetricsLogCallback
 from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.text import (
@@ -43,8 +43,8 @@ from hf_decentral.text import (
     average_checkpoints,
     bleu,
     encode,
-    language_id,
-    lengths,
+    get_language_id,
+    get_token_counts,
     load_model,
     load_pairs,
     load_vocabulary,
@@ -144,7 +144,7 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
         """Return the sampler of this worker's batches."""
         s = self.args
         tokens = s.max_tokens // (s.world_size * s.gradient_accumulation_steps)
-        sides = lengths(self.train_dataset)
+        sides = get_token_counts(self.train_dataset)
         return TokenBatches(
             sides, max(1, tokens), worker=s.process_index, workers=s.world_size, seed=s.data_seed or s.seed
         )
@@ -176,7 +176,7 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
 
     def count_target_tokens(self) -> int:
         """Return the target tokens that all workers have trained on since step 0. Collective."""
-        batches, targets, total = self.build_sampler(), lengths(self.train_dataset)[:, 1], 0
+        batches, targets, total = self.build_sampler(), get_token_counts(self.train_dataset)[:, 1], 0
         left, epoch = self.state.global_step * self.args.gradient_accumulation_steps, 0
         while left > 0:
             batches.set_epoch(epoch)
@@ -188,8 +188,8 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
 def check_settings(s: Settings) -> None:
     """Reject invalid settings before anything is downloaded."""
     counts = ("max_samples", "max_tokens", "vocabulary_size", "max_source_length", "max_target_length")
-    at_least(s, 1, (*counts, "generation_num_beams", "max_eval_samples", "max_predict_samples"))
-    at_least(s, 0, ("average_last", "learning_rate", "weight_decay"))
+    check_minimums(s, 1, (*counts, "generation_num_beams", "max_eval_samples", "max_predict_samples"))
+    check_minimums(s, 0, ("average_last", "learning_rate", "weight_decay"))
     if s.eval_only and (s.resume_from_checkpoint or (Path(s.output_dir) / "config.json").exists()):
         raise SettingsError(
             "--eval_only was given with the checkpoint or the --output_dir of a training run",
@@ -276,7 +276,7 @@ def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
     if s.generation_num_beams > 1:
         beams = {"num_beams": s.generation_num_beams, "length_penalty": s.length_penalty}
         model.generation_config.update(**beams, early_stopping=True)
-    language = language_id(tokenizer, s.target_lang)
+    language = get_language_id(tokenizer, s.target_lang)
     if language is not None:
         model.generation_config.forced_bos_token_id = language
     s.generation_max_length = s.generation_max_length or int(limits["max_target_length"])
@@ -320,7 +320,8 @@ def load_checkpoint_average(trainer: TranslationTrainer, number: int) -> None:
 def translate(trainer: TranslationTrainer, encoded: Any) -> list[str]:
     """Return the consensus model's translations, on every worker."""
     trainer.args.predict_with_generate = True
-    order = np.argsort(-lengths(encoded)[:, 0], kind="stable")  # a batch takes as long as its longest row
+    # A batch takes as long as its longest row.
+    order = np.argsort(-get_token_counts(encoded)[:, 0], kind="stable")
     tokens = trainer.predict(encoded.select(order)).predictions[np.argsort(order)]
     tokenizer = trainer.processing_class
     tokens = np.where(tokens < 0, tokenizer.pad_token_id, tokens)  # -100 is how the Trainer pads

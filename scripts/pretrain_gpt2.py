@@ -35,7 +35,7 @@ from hf_decentral.errors import LeftBehind, no_traceback, out_of_range, unknown_
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.compare import add_time_to_baseline_loss, describe_outcomes
 from hf_decentral.experiments.preparing import wait_for_data_preparation
-from hf_decentral.experiments.recipe import at_least, option, parse
+from hf_decentral.experiments.recipe import check_minimums, option, parse
 from hf_decentral.experiments.results import read_run
 from hf_decentral.experiments.run_folder import (
     RunFolder,
@@ -133,9 +133,9 @@ SAME = (*SCHEDULE, "seed", "batch_size", "gradient_accumulation_steps", "global_
 
 def check_settings(s: Settings) -> None:
     """Reject invalid settings before the data is downloaded and tokenized."""
-    at_least(s, 1, (*COUNTS, "global_batch_size"))
-    at_least(s, 0, ("warmup_steps", "eval_every", "eval_contexts", "save_every", "average_every"))
-    at_least(s, 0, ("lr", "min_lr", "weight_decay", "seed"))
+    check_minimums(s, 1, (*COUNTS, "global_batch_size"))
+    check_minimums(s, 0, ("warmup_steps", "eval_every", "eval_contexts", "save_every", "average_every"))
+    check_minimums(s, 0, ("lr", "min_lr", "weight_decay", "seed"))
     for name in ("beta1", "beta2", "dropout"):
         if not 0 <= getattr(s, name) < 1:
             raise out_of_range(
@@ -323,7 +323,7 @@ def train(run: Run) -> dict[str, Any]:
     bar = create_progress_bar(run)
     losses: list[torch.Tensor] = []
     run.meter.start(run.step)
-    for done in length.steps(run.plugin, run.step, run.same):
+    for done in length.iterate_steps(run.plugin, run.step, run.same):
         step = done + 1
         losses.append(train_step(run))
         if s.average_every and step % s.average_every == 0 and run.plugin.gossips:
@@ -331,7 +331,7 @@ def train(run: Run) -> dict[str, Any]:
             run.meter.count_averaging_bytes(run.model)
         run.step = step
         run.other_steps += count_live_hosts(run) - 1
-        length.update(step, run.meter, run.plugin.handler.gather)
+        length.update_total_steps(step, run.meter, run.plugin.handler.gather)
         bar.total = length.total
         bar.update(step - bar.n)
         evaluated = length.should_validate(step)

@@ -21,7 +21,7 @@ from hf_decentral.optimizers.algorithms import TABLE, Algorithm, build
 from hf_decentral.simulator.base import Problem
 from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.results import SimulationSettings
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import works
 from tests.processes import run
 
@@ -246,7 +246,7 @@ def test_the_index_tells_what_is_sent_and_kept(name: str):
     sent, steps = [], PERIOD - PERIOD % build(name).period
     for step in range(2 * steps + 1):
         if step % steps == 0:
-            simulation.handle.finish()
+            simulation.handle.finish_exchange()
             sent.append(simulation.transport.sent_bytes)
         simulation.step()
     values = {"n": WORKERS, "deg": 2, "rows": SIDE, "columns": SIDE}
@@ -268,7 +268,7 @@ def test_the_index_tells_what_is_sent_and_kept(name: str):
 
 def _made(topology: str, optimizer: Callable[..., torch.optim.Optimizer], **how: Any) -> None:
     x = torch.zeros(8, 4, requires_grad=True)  # 8 workers
-    decentralize(optimizer([x], lr=0.1), topology, transport=Memory(8), **how)
+    decentralize(optimizer([x], lr=0.1), topology, transport=InMemoryTransport(8), **how)
 
 
 def _works(topology: str, optimizer: Callable[..., torch.optim.Optimizer], **how: Any) -> bool:

@@ -94,7 +94,7 @@ NAMES: dict[str, str] = {
     "plugin.all_reduced.codes_pay": "engine.gradient_handler.should_quantize",
     "plugin.settings.resolve": "config.sources.resolve_settings",
     "plugin.settings.then_allreduce": "config.strategy.split_all_reduce_switch",
-    "timing.Members": "simulator.members.MembershipSchedule",
+    "timing.Members": "simulator.members.Members",
     "timing.Pairs": "simulator.pairs.PairwiseGossipSimulator",
     "timing.Replicas": "simulator.pairs.Replicas",
     "timing.Staleness": "simulator.pairs.GradientStaleness",

@@ -4,6 +4,12 @@ from __future__ import annotations
 
 # By "module" or "module:Class", relative to ``hf_decentral``: the new name of each old one.
 RENAMED: dict[str, dict[str, str]] = {
+    "averaging.base": {
+        "Joined": "ResumeOnMainThread",
+        "Local": "LocalStepInfo",
+        "mean_of_all": "check_global_average",
+        "orders": "require_order",
+    },
     "averaging.base:Averaging": {"combines": "works_with_parameter_rules", "real": "needs_real_parameters"},
     "bench.drill.cluster": {"preload": "preload_libraries"},
     "bench.drill.plan": {"Drill": "FaultDrillSettings"},
@@ -18,14 +24,22 @@ RENAMED: dict[str, dict[str, str]] = {
     "engine.all_reduce:QuantizedAllReduce": {"follow": "prepare_ddp_model"},
     "engine.consensus": {"unite_moments": "average_moments"},
     "engine.handle:Gossip": {
+        "average": "average_with_neighbours",
         "away": "suspend",
+        "begin": "begin_exchange",
+        "bind": "bind_model",
+        "combine": "combine_weights",
+        "discard": "discard_exchange",
         "exchanged": "exchanged_params",
+        "finish": "finish_exchange",
         "follow": "set_plan",
         "know": "mark_synchronized",
         "load": "load_state_dict",
         "loading": "before_weights_load",
         "mark": "apply_rules",
+        "owns": "averages_any_of",
         "reloaded": "after_weights_load",
+        "retire": "stop_gossip",
         "state": "state_dict",
         "unite": "average_parameters",
     },
@@ -39,6 +53,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "of_tokenizer": "describe_tokenizer",
     },
     "experiments.preparing": {"preparing": "wait_for_data_preparation"},
+    "experiments.recipe": {"at_least": "check_minimums"},
     "experiments.run_folder": {"hyperparameters": "get_hyperparameters", "slot_folder": "get_slot_folder"},
     "experiments.run_folder:RunFolder": {"begin_log": "start_metrics_log", "checkpoints": "list_checkpoints"},
     "experiments.trainer_log": {"MetricsLog": "MetricsLogCallback"},
@@ -78,8 +93,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "load": "load_state_dict",
         "state": "state_dict",
     },
-    "simulator.members": {"Members": "MembershipSchedule"},
-    "simulator.members:MembershipSchedule": {
+    "simulator.members:Members": {
         "absent": "get_absent_workers",
         "joining": "get_joining_workers",
         "present": "restrict_to_live_workers",
@@ -91,8 +105,10 @@ RENAMED: dict[str, dict[str, str]] = {
         "load": "load_state_dict",
         "state": "state_dict",
     },
-    "simulator.results": {"Setup": "SimulationSettings"},
+    "simulator.results": {"Point": "MetricsPoint", "Run": "SimulationResult", "Setup": "SimulationSettings"},
+    "text.corpus": {"resolve": "open_corpus"},
     "text.corpus:Corpus": {"train": "iter_train_documents", "valid": "iter_valid_documents"},
+    "text.encoding": {"language_id": "get_language_id", "lengths": "get_token_counts"},
     "text.metrics": {"Bleu": "BleuScore", "path": "get_metric_script_path"},
     "text.models": {"task_prefix": "get_task_prefix"},
     "text.pairs": {"clean": "normalize_to_one_line"},
@@ -133,12 +149,15 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "trainer.arguments": {"settle": "resolve_training_settings"},
     "trainer.saving": {"checkpoints": "list_checkpoints"},
-    "transport.memory:Memory": {
+    "transport": {"Processes": "ProcessTransport"},
+    "transport.memory": {"Memory": "InMemoryTransport"},
+    "transport.memory:InMemoryTransport": {
         "behind": "run_in_background",
         "hurry": "shorten_deadline",
         "inside": "gather_shards",
     },
-    "transport.processes:Processes": {
+    "transport.processes": {"Processes": "ProcessTransport"},
+    "transport.processes:ProcessTransport": {
         "behind": "run_in_background",
         "explain": "translate_error",
         "hurry": "shorten_deadline",

@@ -128,7 +128,7 @@ for _home, _names in RENAMED.items():
 
 # ---- training ----
 
-_add_class_attribute("engine.handle:Gossip.settle", lambda self, lanes=None: self.finish())
+_add_class_attribute("engine.handle:Gossip.settle", lambda self, lanes=None: self.finish_exchange())
 _add_class_attribute(
     "engine.handle:Gossip.flats", lambda self: [bucket.flatten_params() for bucket in self.buckets()]
 )
@@ -140,8 +140,8 @@ _add_class_attribute("plugin.plugin:DecentralizedPlugin.owed", lambda self: self
 _add_class_attribute(
     "plugin.plugin:DecentralizedPlugin.owe", lambda self, owed: self.handler.load_state_dict(owed)
 )
-_declare_former_keywords("transport.memory:Memory.start", "lane")
-_declare_former_keywords("transport.processes:Processes.start", "lane")
+_declare_former_keywords("transport.memory:InMemoryTransport.start", "lane")
+_declare_former_keywords("transport.processes:ProcessTransport.start", "lane")
 
 
 @_register_adapter("engine.attach:decentralize", "early")
@@ -207,8 +207,12 @@ def _adapt_averaging_init(
         if check_optimizer is not None and plan.optimizer is not None:
             check_optimizer(plan.optimizer)
 
-    checks = (whole and base.mean_of_all, mutual and base.check_symmetric_rounds, newer.pop("check", None))
-    check = base.needs(base.orders(*orders), custom_checks, *filter(None, checks), push=push)
+    checks = (
+        whole and base.check_global_average,
+        mutual and base.check_symmetric_rounds,
+        newer.pop("check", None),
+    )
+    check = base.needs(base.require_order(*orders), custom_checks, *filter(None, checks), push=push)
     if _has_legacy_land_signature(land):
         exchange, land = _adapt_legacy_land_callback(exchange, land)
     init(

@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from hf_decentral.averaging.base import (
         Averaging,
         Exchange,
-        Joined,
-        Local,
+        LocalStepInfo,
+        ResumeOnMainThread,
         State,
-        mean_of_all,
+        check_global_average,
         needs,
-        orders,
         plain,
+        require_order,
     )
 
 
@@ -201,13 +201,17 @@ __all__ = [
     "Exchange",
     "Joined",
     "Local",
+    "LocalStepInfo",
+    "ResumeOnMainThread",
     "State",
     "build",
+    "check_global_average",
     "mean_of_all",
     "names",
     "needs",
     "orders",
     "plain",
+    "require_order",
 ]
 
 __getattr__ = make_lazy_getattr(

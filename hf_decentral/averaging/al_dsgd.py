@@ -17,7 +17,7 @@ from math import inf, isfinite
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
+from hf_decentral.averaging.base import Averaging, Exchange, State, needs, require_order
 from hf_decentral.averaging.vectors import add_scaled_, get_scratch_buffer, make_state_initializer
 from hf_decentral.errors import SettingsError, out_of_range
 from hf_decentral.rounds import Round, Row
@@ -72,9 +72,8 @@ def al_dsgd(best: float, degree: float) -> Averaging:
         before.copy_(averaged)
         return averaged
 
-    return Averaging(
-        exchange, make_state_initializer(before=True), needs(orders("atc")), informed=True, delays=False
-    )
+    check = needs(require_order("atc"))
+    return Averaging(exchange, make_state_initializer(before=True), check, informed=True, delays=False)
 
 
 def _pack_losses_for_all_reduce(x: Tensor, num_workers: int, state: State) -> Tensor:

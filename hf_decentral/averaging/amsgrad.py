@@ -10,7 +10,14 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_without_momentum, needs, orders
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    State,
+    check_sgd_without_momentum,
+    needs,
+    require_order,
+)
 from hf_decentral.averaging.vectors import check_decay_factors, get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Span
 from hf_decentral.errors import out_of_range
@@ -64,7 +71,7 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
     return Averaging(
         exchange,
         prepare,
-        needs(orders("awc"), check_sgd_without_momentum),
+        needs(require_order("awc"), check_sgd_without_momentum),
         gradient=gradient,
         single=True,
         delays=False,

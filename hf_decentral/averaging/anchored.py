@@ -7,7 +7,15 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, mean_of_all, needs, orders, plain
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    State,
+    check_global_average,
+    needs,
+    plain,
+    require_order,
+)
 from hf_decentral.averaging.outer import build_slicewise_averaging, diloco, init_outer_optimizer_state
 from hf_decentral.averaging.vectors import (
     add_scaled_,
@@ -54,7 +62,7 @@ def pullback(alpha: float, beta: float) -> Averaging:
         velocity.add_(moved)
         x.copy_(torch.where(x == anchor, anchor, anchor + (1 - alpha) * (x - anchor)))
 
-    check = needs(orders("atc"), mean_of_all)
+    check = needs(require_order("atc"), check_global_average)
     return Averaging(plain, init_outer_optimizer_state, check, land=land, joins=False, restart=reset_state)
 
 

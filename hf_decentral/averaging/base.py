@@ -24,7 +24,7 @@ from hf_decentral.transport.wire import Send
 
 
 @dataclass
-class Local:
+class LocalStepInfo:
     """The per-step information that an averaging method may read: this process's worker indices, the learning
     rate, the losses, and whether the gradients are stale.
     """
@@ -49,16 +49,16 @@ class State(dict[str, Any]):
     def __init__(self, items: dict[str, Any] | None = None) -> None:
         super().__init__(items or {})
         self.scratch: dict[str, Any] = {}
-        self.local = Local()
+        self.local = LocalStepInfo()
 
 
-class Joined:
+class ResumeOnMainThread:
     """A marker that an averaging method yields to move from the background thread back to the main thread,
     before it writes to the parameters or its state.
     """
 
 
-Exchange = Generator["Send | Joined", Any, Tensor]
+Exchange = Generator["Send | ResumeOnMainThread", Any, Tensor]
 Check = Callable[["GossipPlan"], None]
 
 
@@ -115,7 +115,9 @@ class Averaging:
     # Called with the `GossipPlan` before training; raises a SettingsError if the method would not work
     # with its order, topology or optimizer. Write it with `needs`.
     check: Check = _DEFAULT_CHECK
-    background: bool = False  # run all of it in the background, overlapped with compute; see `Joined`
+    background: bool = (
+        False  # run all of it in the background, overlapped with compute; see `ResumeOnMainThread`
+    )
     # Called as `gradient(g, x, state)` after the average and before the local step, with the gradients
     # `g [W, P]` of a bucket, which it may change; zeros where there is none.
     gradient: Callable[[Tensor, Tensor, State], None] | None = None
@@ -165,7 +167,7 @@ class Averaging:
 
 
 def _exchange_nothing(x: Tensor) -> Exchange:
-    yield Joined()
+    yield ResumeOnMainThread()
     return x
 
 
@@ -231,7 +233,7 @@ class GossipPlan:
 # ---- checks that methods share ----
 
 
-def orders(*values: str) -> Check:
+def require_order(*values: str) -> Check:
     """Return a function that raises a SettingsError unless a plan's order of averaging and optimizer step
     (``"awc"``, ``"atc"`` or ``"cta"``) is among ``values``.
     """
@@ -247,7 +249,7 @@ def orders(*values: str) -> Check:
     return check
 
 
-def mean_of_all(plan: GossipPlan) -> None:
+def check_global_average(plan: GossipPlan) -> None:
     """Check that every round of the plan's topology averages all participating workers equally, as All-Reduce
     does.
     """

@@ -13,7 +13,13 @@ import torch
 from torch import Tensor
 from torch.autograd.profiler import record_function
 
-from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, oversized_message_error
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    ResumeOnMainThread,
+    State,
+    oversized_message_error,
+)
 from hf_decentral.averaging.vectors import check_fraction_in_range, get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Codec, Span, iter_cache_sized_slices, zero_non_finite_
 from hf_decentral.errors import SettingsError
@@ -132,7 +138,7 @@ def _exchange_and_compute_consensus_update(
     yield Send(round, messages, into=out, codec=codec)
     for message, row in zip(messages, out, strict=True):
         codec.add_(row, message, -1.0)
-    yield Joined()
+    yield ResumeOnMainThread()
     return out
 
 

@@ -12,7 +12,7 @@ from hf_decentral.averaging.base import (
     State,
     check_static_weights,
     needs,
-    orders,
+    require_order,
 )
 from hf_decentral.averaging.vectors import get_scratch_buffer, make_state_initializer
 from hf_decentral.errors import SettingsError
@@ -34,7 +34,7 @@ def d2() -> Averaging:
     ``M`` must be the same in every step, with eigenvalues above -1/3, as in ``lazy(ring)``. ``c`` accumulates
     the rounding error of all rounds, so long runs need float32 or better.
     """
-    check = needs(orders("atc"), check_static_weights, _check_d2_is_stable_on_topology)
+    check = needs(require_order("atc"), check_static_weights, _check_d2_is_stable_on_topology)
     return Averaging(_run_d2_round, make_state_initializer("correction"), check, joins=False, delays=False)
 
 

@@ -7,7 +7,7 @@ from math import sqrt
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd, needs, orders
+from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd, needs, require_order
 from hf_decentral.averaging.vectors import compute_row_norms, get_scratch_buffer
 from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
@@ -61,9 +61,8 @@ def dc_s3gd(lam: float) -> Averaging:
         scale = torch.where(moves > rounding, lam * length * length.square() / curved, 0.0)
         g.add_(_compute_delay_compensation(g, length, moved, state).mul_(zero_non_finite_(scale).to(moved)))
 
-    return Averaging(
-        exchange, check=needs(orders("awc"), check_sgd), gradient=gradient, measure=measure, delays=False
-    )
+    check = needs(require_order("awc"), check_sgd)
+    return Averaging(exchange, check=check, gradient=gradient, measure=measure, delays=False)
 
 
 def _compute_delay_compensation(g: Tensor, grad_norm: Tensor, displacement: Tensor, state: State) -> Tensor:

@@ -13,7 +13,7 @@ from hf_decentral.averaging.base import (
     check_sgd_without_momentum,
     check_static_weights,
     needs,
-    orders,
+    require_order,
 )
 from hf_decentral.averaging.vectors import (
     add_scaled_,
@@ -58,7 +58,10 @@ def decentlam(beta: float) -> Averaging:
         exchange,
         make_state_initializer("momentum", before=True),
         needs(
-            orders("atc"), check_static_weights, _check_mixing_matrix_is_symmetric, check_sgd_without_momentum
+            require_order("atc"),
+            check_static_weights,
+            _check_mixing_matrix_is_symmetric,
+            check_sgd_without_momentum,
         ),
         informed=True,
         single=True,

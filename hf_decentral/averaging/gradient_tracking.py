@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, needs, orders
+from hf_decentral.averaging.base import Averaging, Exchange, State, needs, require_order
 from hf_decentral.averaging.vectors import (
     add_scaled_,
     get_scratch_buffer,
@@ -27,7 +27,12 @@ def gradient_tracking() -> Averaging:
     """
     prepare = make_state_initializer("correction", before=True)
     return Averaging(
-        _run_gradient_tracking_round, prepare, needs(orders("atc")), informed=True, joins=False, delays=False
+        _run_gradient_tracking_round,
+        prepare,
+        needs(require_order("atc")),
+        informed=True,
+        joins=False,
+        delays=False,
     )
 
 

@@ -8,7 +8,7 @@ from typing import cast
 
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, Joined, State
+from hf_decentral.averaging.base import Averaging, Exchange, ResumeOnMainThread, State
 from hf_decentral.averaging.compressed import count_message_bytes, encode_worker_messages, get_message_buffers
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.modulo import Modulo
@@ -51,7 +51,7 @@ def moniqua(bits: float, bound: float) -> Averaging:
         codec.widest.zero_()
         encode_worker_messages(codec, moved.copy_(x), messages, state)
         yield Send(round, messages, into=moved, codec=codec)
-        yield Joined()
+        yield ResumeOnMainThread()
         _check_differences_within_bound(codec.widest, bound, round, state)
         x.add_(moved)
         state["sent"] = state.get("sent", 0) + 1

@@ -14,7 +14,14 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, mean_of_all, needs, orders
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    State,
+    check_global_average,
+    needs,
+    require_order,
+)
 from hf_decentral.averaging.compressed import count_message_bytes
 from hf_decentral.averaging.pseudo_gradients import (
     add_resync_to_exchange,
@@ -39,7 +46,7 @@ OuterStep = Callable[[Tensor, State, slice], None]
 """Takes an outer step on ``x[:, span]``, which holds the average and then the new anchor."""
 
 
-_OUTER_CHECK = needs(orders("atc"), mean_of_all)
+_OUTER_CHECK = needs(require_order("atc"), check_global_average)
 _make_compressed_method = partial(
     Averaging,
     check=_OUTER_CHECK,
@@ -155,7 +162,7 @@ def noloco(rate: float, momentum: float) -> Averaging:
     return Averaging(
         _make_exchange_with_outer_step(step),
         init_outer_optimizer_state,
-        needs(orders("atc")),
+        needs(require_order("atc")),
         joins=False,
         restart=reset_state,
     )
@@ -221,14 +228,16 @@ def build_slicewise_averaging(
             x[:, span] = arrived[:, span]
         state["turn"] += 1
 
-    return Averaging(exchange, prepare, needs(orders("atc")), land=land, joins=False, restart=reset_state)
+    return Averaging(
+        exchange, prepare, needs(require_order("atc")), land=land, joins=False, restart=reset_state
+    )
 
 
-def _build_compressed_diloco(codec: Codec, rate: float, momentum: float, fragments: int = 1) -> Averaging:
+def _build_compressed_diloco(codec: Codec, outer_lr: float, momentum: float, fragments: int = 1) -> Averaging:
     """Return DiLoCo with pseudo-gradients that are compressed by ``codec``. Each round updates one of
     ``fragments`` slices of the parameters.
     """
-    _check_outer_lr_and_momentum(rate, momentum)
+    _check_outer_lr_and_momentum(outer_lr, momentum)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         init_error_feedback_state(codec, x, layout, state)
@@ -239,35 +248,35 @@ def _build_compressed_diloco(codec: Codec, rate: float, momentum: float, fragmen
         span = _get_parameter_slice_for_round(x, state["turn"], fragments)
         mean = yield from exchange_compressed_mean(x, round, state, span)
         if mean is not None:
-            x[:, span] = _apply_outer_nesterov_step(mean, state, span, rate, momentum)
+            x[:, span] = _apply_outer_nesterov_step(mean, state, span, outer_lr, momentum)
         return x
 
     return _make_compressed_method(add_resync_to_exchange(exchange), prepare)
 
 
-def _check_outer_lr_and_momentum(rate: float, momentum: float) -> None:
+def _check_outer_lr_and_momentum(outer_lr: float, momentum: float) -> None:
     check_decay_factors(momentum=momentum)
-    if not rate > 0:
-        raise out_of_range("outer rate", rate, "more than 0", "0.7 is common")
+    if not outer_lr > 0:
+        raise out_of_range("outer rate", outer_lr, "more than 0", "0.7 is common")
 
 
-def _make_exchange_with_outer_step(step: OuterStep) -> Callable[[Tensor, Round, State], Exchange]:
+def _make_exchange_with_outer_step(outer_step: OuterStep) -> Callable[[Tensor, Round, State], Exchange]:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
         if not round.idle:
-            step(averaged, state, slice(None))
+            outer_step(averaged, state, slice(None))
         return averaged
 
     return exchange
 
 
-def _make_nesterov_step(rate: float, momentum: float) -> OuterStep:
-    _check_outer_lr_and_momentum(rate, momentum)
+def _make_nesterov_step(outer_lr: float, momentum: float) -> OuterStep:
+    _check_outer_lr_and_momentum(outer_lr, momentum)
 
     def step(x: Tensor, state: State, span: slice) -> None:
         x.copy_(
             _apply_outer_nesterov_step(
-                _compute_pseudo_gradient(x, state["anchor"][:, span], state), state, span, rate, momentum
+                _compute_pseudo_gradient(x, state["anchor"][:, span], state), state, span, outer_lr, momentum
             )
         )
 
@@ -275,7 +284,7 @@ def _make_nesterov_step(rate: float, momentum: float) -> OuterStep:
 
 
 def _apply_outer_nesterov_step(
-    gradient: Tensor, state: State, span: slice, rate: float, momentum: float
+    gradient: Tensor, state: State, span: slice, outer_lr: float, momentum: float
 ) -> Tensor:
     """Take an outer Nesterov step on the slice ``span`` of the last synchronized model, ``state["anchor"]``,
     and return that slice. ``gradient`` is overwritten.
@@ -283,7 +292,7 @@ def _apply_outer_nesterov_step(
     anchor: Tensor = state["anchor"][:, span]
     velocity = state["momentum"][:, span].mul_(momentum).add_(gradient)
     # No `alpha=`: only some processors fuse that multiply-add, and anchors must be equal on all.
-    return anchor.sub_(gradient.add_(velocity * momentum).mul_(rate))
+    return anchor.sub_(gradient.add_(velocity * momentum).mul_(outer_lr))
 
 
 def init_outer_optimizer_state(
@@ -309,8 +318,8 @@ def _compute_pseudo_gradient(x: Tensor, anchor: Tensor, state: State) -> Tensor:
 
 
 def _get_parameter_slice_for_round(x: Tensor, round_index: int, fragments: int) -> slice:
-    """Return the column slice of ``x`` to synchronize in round number ``round_index``, cycling through ``fragments``
-    nearly equal slices. If the columns do not divide evenly, the first slices are one longer.
+    """Return the column slice of ``x`` to synchronize in round number ``round_index``, cycling through
+    ``fragments`` nearly equal slices. If the columns do not divide evenly, the first slices are one longer.
     """
     size, longer = divmod(x.shape[1], fragments)
     k = round_index % fragments

@@ -9,7 +9,14 @@ import torch
 from torch import Tensor
 from torch.autograd.profiler import record_function
 
-from hf_decentral.averaging.base import Averaging, Exchange, Joined, State, check_symmetric_rounds, needs
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    ResumeOnMainThread,
+    State,
+    check_symmetric_rounds,
+    needs,
+)
 from hf_decentral.averaging.vectors import get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Span, zero_non_finite_
 from hf_decentral.codecs.low_rank import check_rank, is_worth_factorizing, list_matrices
@@ -112,7 +119,7 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
                     # Warm-start the next round from the new Q; a zero column keeps its old direction.
                     new = torch.where((right != 0).any(0), right, part.view_right_factor(known[i, k]))
                     part.view_right_factor(updated[i, k]).copy_(new)
-    yield Joined()
+    yield ResumeOnMainThread()
     x.add_(moved)
     known.copy_(updated)
     return x

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Exchange, Joined, State
+from hf_decentral.averaging.base import Exchange, ResumeOnMainThread, State
 from hf_decentral.averaging.compressed import encode_worker_messages
 from hf_decentral.averaging.vectors import get_state_dtype, init_zero_state, reset_state
 from hf_decentral.codecs.base import Codec, Span
@@ -62,7 +62,7 @@ def add_resync_to_exchange(exchange: Callable[..., Exchange]) -> Callable[..., E
         if "restart due" not in state:
             return (yield from exchange(x, round, state))
         mean: Tensor = yield Send(round, x, into=torch.empty_like(x))
-        yield Joined()
+        yield ResumeOnMainThread()
         del state["restart due"]
         state.pop("restart", None)
         reset_state(mean, state)
@@ -73,7 +73,7 @@ def add_resync_to_exchange(exchange: Callable[..., Exchange]) -> Callable[..., E
 
 def exchange_compressed_mean(
     x: Tensor, round: Round, state: State, span: slice = WHOLE, decay: float = 1.0
-) -> Generator[Send | Joined, Any, Tensor | None]:
+) -> Generator[Send | ResumeOnMainThread, Any, Tensor | None]:
     """Average the workers' compressed pseudo-gradients with error feedback, and return the mean.
 
     A worker compresses ``decay * residual + anchor - x``, where the anchor is the last synchronized model,
@@ -89,7 +89,7 @@ def exchange_compressed_mean(
     codec: Codec = state.scratch["codec"]
     own, residual = x[:, span], state["residual"][:, span]
     if not own.numel():  # more fragments than elements
-        yield Joined()
+        yield ResumeOnMainThread()
         return torch.empty_like(residual)
     # Half-precision parameters started from the rounded anchor; that rounding is not progress.
     start = state["anchor"][:, span].to(x.dtype)
@@ -104,7 +104,7 @@ def exchange_compressed_mean(
     mean: Tensor = yield Send(round, messages, into=torch.empty_like(total), codec=codec)
     for row, message in zip(total, messages, strict=True):
         codec.add_(row, message, -1.0)
-    yield Joined()
+    yield ResumeOnMainThread()
     if schedule_resync_if_requested(mean, state):
         return None
     residual.copy_(total)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, Joined, State
+from hf_decentral.averaging.base import Averaging, Exchange, ResumeOnMainThread, State
 from hf_decentral.averaging.compressed import count_message_bytes, get_message_buffers
 from hf_decentral.averaging.vectors import check_fraction_in_range
 from hf_decentral.codecs.base import Span
@@ -44,7 +44,7 @@ def quantimed(bits: int, epsilon: float) -> Averaging:
         for worker, own, message, step in rows:
             weight = dict(round.rows[worker]).get(worker, 0.0)
             codec.add_(step, message, -weight).sub_(own, alpha=1 - weight)
-        yield Joined()
+        yield ResumeOnMainThread()
         state["sent"] = count + 1
         return x.add_(moved, alpha=epsilon)
 

@@ -7,7 +7,14 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_without_momentum, needs, orders
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    State,
+    check_sgd_without_momentum,
+    needs,
+    require_order,
+)
 from hf_decentral.averaging.vectors import (
     check_decay_factors,
     compute_row_norms,
@@ -52,7 +59,7 @@ def qg_dsgdm(beta: float) -> Averaging:
     return Averaging(
         exchange,
         make_state_initializer("momentum", before=True),
-        needs(orders("atc"), check_sgd_without_momentum),
+        needs(require_order("atc"), check_sgd_without_momentum),
         gradient=gradient,
         informed=True,
         single=True,
@@ -103,7 +110,7 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
     return Averaging(
         exchange,
         make_state_initializer(*_STATE),
-        needs(orders("atc"), check_sgd_without_momentum),
+        needs(require_order("atc"), check_sgd_without_momentum),
         gradient=gradient,
         measure=measure,
         informed=True,

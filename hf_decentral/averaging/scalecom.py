@@ -12,12 +12,12 @@ from torch.autograd.profiler import record_function
 from hf_decentral.averaging.base import (
     Averaging,
     Exchange,
-    Joined,
+    ResumeOnMainThread,
     State,
-    mean_of_all,
+    check_global_average,
     needs,
-    orders,
     oversized_message_error,
+    require_order,
 )
 from hf_decentral.averaging.pseudo_gradients import (
     add_resync_to_exchange,
@@ -64,7 +64,7 @@ def scalecom(fraction: float, beta: float) -> Averaging:
             indices = torch.arange(count, device=x.device).expand(len(x), -1)
         own = total.gather(1, indices)
         mean = yield Send(round, own.fill_(torch.nan) if "restart" in state else own)
-        yield Joined()
+        yield ResumeOnMainThread()
         if schedule_resync_if_requested(mean[:, 0], state):
             return x
         update.scatter_add_(1, indices, own.neg_())
@@ -75,7 +75,10 @@ def scalecom(fraction: float, beta: float) -> Averaging:
         state["sent"] = turn + 1
         return x
 
-    prepare, check = partial(_init_scalecom_state, fraction), needs(orders("atc"), mean_of_all)
+    prepare, check = (
+        partial(_init_scalecom_state, fraction),
+        needs(require_order("atc"), check_global_average),
+    )
     return Averaging(exchange, prepare, check, background=True, joins=False, restart=request_resync)
 
 

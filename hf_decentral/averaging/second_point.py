@@ -11,7 +11,14 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd_without_momentum, needs, orders
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    State,
+    check_sgd_without_momentum,
+    needs,
+    require_order,
+)
 from hf_decentral.averaging.vectors import (
     check_decay_factors,
     get_scratch_buffer,
@@ -44,7 +51,7 @@ def _compute_optimizer_update(x: Tensor, state: State) -> Tensor:
 
 _make_method = partial(
     Averaging,
-    check=needs(orders("atc")),
+    check=needs(require_order("atc")),
     gradient=_save_parameters_before_step,
     single=True,
     delays=False,
@@ -121,5 +128,5 @@ def dadam3(beta1: float, beta2: float, beta3: float) -> Averaging:
         optimistic(),
         prepare=prepare,
         gradient=gradient,
-        check=needs(orders("atc"), check_sgd_without_momentum),
+        check=needs(require_order("atc"), check_sgd_without_momentum),
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_plain_sgd, needs, orders
+from hf_decentral.averaging.base import Averaging, Exchange, State, check_plain_sgd, needs, require_order
 from hf_decentral.averaging.vectors import get_scratch_buffer, make_state_initializer, reset_state
 from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
@@ -42,7 +42,7 @@ def ssd_sgd(b: float) -> Averaging:
     return Averaging(
         exchange,
         make_state_initializer("drift", before=True),
-        needs(orders("awc"), check_plain_sgd),
+        needs(require_order("awc"), check_plain_sgd),
         informed=True,
         delays=False,
         joins=False,

@@ -39,7 +39,7 @@ from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import LaunchError
 from hf_decentral.timing.calibration import RawMeasurements, measure_cluster
-from hf_decentral.timing.candidates import CandidateConfig
+from hf_decentral.timing.candidates import Candidate
 from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
 from hf_decentral.timing.iteration import DDP_BUCKET, MIB, simulate_step_time
 from hf_decentral.timing.measured import ClusterProfile, serialize_cluster
@@ -112,21 +112,21 @@ def run_calibration(
 
 
 def time_steps(
-    settings: CalibrationSettings, world: WorkerContext, seconds: float, progress: Progress
+    settings: CalibrationSettings, worker_context: WorkerContext, seconds: float, progress: Progress
 ) -> StepTimeSummary:
     """Time training steps without communication for about ``seconds``, equally many on every worker.
     Collective.
     """
-    trainee = BenchmarkTrainingRun(parse_variant("none"), settings, world)
+    trainee = BenchmarkTrainingRun(parse_variant("none"), settings, worker_context)
     optimizer: Any = trainee.loop.optimizer  # never None without communication
     timer = StepPhaseTimer(optimizer, trainee.loop.module)
-    until = read_clock(world.device) + seconds
+    until = read_clock(worker_context.device) + seconds
     for number in range(WARMUP_STEPS):
         trainee.step(number)
-        if number and read_clock(world.device) > until:
+        if number and read_clock(worker_context.device) > until:
             break
     own = fmean(record.compute_seconds + record.local_seconds for record in timer.records)
-    fits = seconds / max(*world.gather(own), 1e-9)
+    fits = seconds / max(*worker_context.gather(own), 1e-9)
     count = int(min(max(fits, MIN_SLOW_STEPS, min(MIN_STEPS, _MAX_OVERRUN * fits)), MAX_STEPS))
     timer.clear()
     for number in range(count + 1):  # the first step only provides the start time
@@ -135,7 +135,7 @@ def time_steps(
     timer.remove()
     steps = timer.summarize()
     del trainee, optimizer, timer
-    _free_memory(world.device)
+    _free_memory(worker_context.device)
     return steps
 
 
@@ -151,21 +151,24 @@ def _free_memory(device: torch.device) -> None:
 
 
 def _measure_cluster(
-    local_steps: StepTimeSummary, settings: CalibrationSettings, world: WorkerContext, progress: Progress
+    local_steps: StepTimeSummary,
+    settings: CalibrationSettings,
+    worker_context: WorkerContext,
+    progress: Progress,
 ) -> RawMeasurements:
     """Measure the links and codecs, and gather the results of all workers. Collective."""
-    device, places = world.device, world.gather(get_hostname_and_node_rank())
+    device, places = worker_context.device, worker_context.gather(get_hostname_and_node_rank())
     # A launch file may name the hosts, but it does not apply to workers that this command started itself.
     counts = None if RESULT_FILE_VARIABLE in os.environ else resolve_settings({}).hosts
-    hosts = assign_training_hosts(counts, world.workers) or assign_host_numbers(places)
+    hosts = assign_training_hosts(counts, worker_context.workers) or assign_host_numbers(places)
     with torch.device("meta"):
         shapes = get_trainable_parameter_shapes(build_model(settings).parameters())
     measurements = measure_cluster(
-        world.gather(local_steps),
+        worker_context.gather(local_steps),
         shapes,
         hosts,
         device,
-        world.gather,
+        worker_context.gather,
         parameter_bytes=local_steps.parameter_bytes,
         link_seconds=LINKS_SHARE * settings.seconds,
         codec_seconds=CODECS_SHARE * settings.seconds / 2,
@@ -191,7 +194,7 @@ def _add_communication_overheads(
     profile: ClusterProfile,
     measurements: RawMeasurements,
     settings: CalibrationSettings,
-    world: WorkerContext,
+    worker_context: WorkerContext,
     progress: Progress,
 ) -> ClusterProfile:
     """Measure how much communication slows real steps, and add that to the cluster description. Collective.
@@ -215,15 +218,15 @@ def _add_communication_overheads(
             if least > _MAX_OVERHEAD_OVERRUN * seconds:
                 alone = _SOLO_STEPS * profile.cluster.distribution.mean
                 share = seconds / (least + alone)
-                settings = shrink_emulated_workload(settings, profile, world.worker, share)
+                settings = shrink_emulated_workload(settings, profile, worker_context.worker, share)
                 workload = measurements.build_cluster_description(
-                    world.gather(time_steps(settings, world, share * alone, progress))
+                    worker_context.gather(time_steps(settings, worker_context, share * alone, progress))
                 )
-            make = partial(BenchmarkTrainingRun, settings=settings, world=world)
-            extra = measure_communication_overheads(workload, make, world, seconds, progress)
+            make = partial(BenchmarkTrainingRun, settings=settings, world=worker_context)
+            extra = measure_communication_overheads(workload, make, worker_context, seconds, progress)
     except Exception as error:  # keep the earlier measurements, whatever went wrong
         failure = _make_overhead_measurement_error(f"{type(error).__name__}: {error}")
-        if world.device.type != "cpu":
+        if worker_context.device.type != "cpu":
             raise failure from error
         return _add_failure_note(profile, failure)
     scale = profile.work.parameter_bytes / workload.work.parameter_bytes
@@ -260,8 +263,8 @@ def shrink_emulated_workload(
 def _list_topologies_for_overhead_measurement(profile: ClusterProfile) -> Iterator[tuple[str, str]]:
     """Yield the trial runs that measure how much communication slows training.
 
-    Each is a pair of the :class:`ModelWorkload` field to fill in and the topology to train with. A field may be
-    measured with several topologies.
+    Each is a pair of the :class:`ModelWorkload` field to fill in and the topology to train with. A field may
+    be measured with several topologies.
     """
     # Each worker sends one copy at a time.
     yield "message_overhead_seconds", "one_peer_exponential"
@@ -278,7 +281,7 @@ def _list_topologies_for_overhead_measurement(profile: ClusterProfile) -> Iterat
 def measure_communication_overheads(
     profile: ClusterProfile,
     make_run: Callable[[BenchmarkVariant], BenchmarkTrainingRun],
-    world: WorkerContext,
+    worker_context: WorkerContext,
     seconds: float,
     progress: Progress,
 ) -> dict[str, float]:
@@ -296,15 +299,15 @@ def measure_communication_overheads(
         took, _ = trainee.time_steps(0, _WARMUP, steps + steps % 2)
         trainee.close()
         del trainee
-        _free_memory(world.device)
-        extra.setdefault(overhead, []).append(max(0.0, max(world.gather(took)) - expected) / copies)
+        _free_memory(worker_context.device)
+        extra.setdefault(overhead, []).append(max(0.0, max(worker_context.gather(took)) - expected) / copies)
         progress("steps with communication")
     return {overhead: fmean(values) for overhead, values in extra.items()}
 
 
 def _get_ddp_variant_name(profile: ClusterProfile) -> str:
     """Return the name of the DDP variant with the bucket size that the planner assumes."""
-    size = build_sync_method(profile, CandidateConfig(ALLREDUCE, PLAIN)).bucket_bytes
+    size = build_sync_method(profile, Candidate(ALLREDUCE, PLAIN)).bucket_bytes
     return "ddp" if size == DDP_BUCKET else f"ddp:{size / MIB:g}mb"
 
 
@@ -316,6 +319,6 @@ def predict_step_time_without_overhead(profile: ClusterProfile, topology_name: s
         None if topology_name == ALLREDUCE else topology.build(topology_name, profile.workers, profile.hosts)
     )
     took, sent = simulate_step_time(
-        profile, build_sync_method(profile, CandidateConfig(topology_name, PLAIN, rounds))
+        profile, build_sync_method(profile, Candidate(topology_name, PLAIN, rounds))
     )
     return took, 1.0 if rounds is None else sent / profile.work.parameter_bytes

@@ -36,14 +36,14 @@ def get_load_per_core() -> float:
 
 
 def find_noisy_measurements(
-    steps: Sequence[StepTimeSummary],
+    step_summaries: Sequence[StepTimeSummary],
     link_probe: LinkProbeResult,
     profile: ClusterProfile,
     loads: Sequence[float],
 ) -> list[str]:
     """Return a message for each measurement whose repeats varied too much."""
     notes = []
-    for worker, seconds in enumerate(own.compute_seconds for own in steps):
+    for worker, seconds in enumerate(own.compute_seconds for own in step_summaries):
         low, middle, high = np.quantile(seconds, (0.25, 0.5, 0.75))
         spread = (high - low) / middle
         if spread > MAX_STEP_SPREAD:

@@ -22,8 +22,8 @@ _FRAME_BYTES, _IDLE_SECONDS = 70_000, 0.1
 
 @contextmanager
 def open_delayed_link(source_device: str, target_device: str, seconds: float) -> Iterator[None]:
-    """Create two linked network devices for a ``with`` block; frames from ``source_device`` to ``target_device`` are delayed
-    by ``seconds``.
+    """Create two linked network devices for a ``with`` block; frames from ``source_device`` to
+    ``target_device`` are delayed by ``seconds``.
     """
     stop = threading.Event()
     with _open_tap_device(source_device) as near, _open_tap_device(target_device) as far:

@@ -71,11 +71,11 @@ class VariantBuilderInputs:
         """Return a new local optimizer for the whole model."""
         return self.optimizer(self.model.parameters())
 
-    def wrap_in_ddp(self, bucket: str = "") -> DistributedDataParallel:
+    def wrap_in_ddp(self, bucket_mb: str = "") -> DistributedDataParallel:
         """Return the model wrapped in DDP, with a bucket size such as ``"4mb"``."""
         from torch.nn.parallel import DistributedDataParallel
 
-        size = None if bucket in ("", DEFAULT_BUCKET) else float(bucket.removesuffix("mb"))
+        size = None if bucket_mb in ("", DEFAULT_BUCKET) else float(bucket_mb.removesuffix("mb"))
         return DistributedDataParallel(self.model, bucket_cap_mb=size)
 
 
@@ -224,7 +224,7 @@ def _build_gossip_training(inputs: VariantBuilderInputs) -> WrappedModelAndOptim
         handle.remove()
         handle.transport.release()
 
-    return WrappedModelAndOptimizer(inputs.model, optimizer, handle.finish, handle, close)
+    return WrappedModelAndOptimizer(inputs.model, optimizer, handle.finish_exchange, handle, close)
 
 
 @dataclass(frozen=True)

@@ -31,9 +31,9 @@ _DELAY_CYCLES = 2 * 10**8  # about 0.1 s, much longer than the model's backward 
 NO_COMPILER = "torch.compile failed, so the quantizer stays eager"
 
 
-def _build_model(world: WorkerContext, layers: int = 2) -> nn.Sequential:
-    torch.manual_seed(world.worker)
-    return nn.Sequential(*(nn.Linear(_WIDTH, _WIDTH) for _ in range(layers))).to(world.device)
+def _build_model(worker_context: WorkerContext, layers: int = 2) -> nn.Sequential:
+    torch.manual_seed(worker_context.worker)
+    return nn.Sequential(*(nn.Linear(_WIDTH, _WIDTH) for _ in range(layers))).to(worker_context.device)
 
 
 def _flatten(tensors: Iterable[Tensor | None]) -> Tensor:
@@ -49,26 +49,31 @@ def _relative_error(result: Tensor, expected: Tensor) -> float:
     return float((result - expected).norm() / expected.norm())
 
 
-def _can_split_into_two_hosts(world: WorkerContext) -> bool:
-    return world.workers >= 4 and world.workers % 2 == 0
+def _can_split_into_two_hosts(worker_context: WorkerContext) -> bool:
+    return worker_context.workers >= 4 and worker_context.workers % 2 == 0
 
 
-def _assign_multi_worker_hosts(world: WorkerContext) -> tuple[int, ...]:
+def _assign_multi_worker_hosts(worker_context: WorkerContext) -> tuple[int, ...]:
     """Assign the workers to pretend hosts, to test the code for hosts with several workers.
 
     They are split into two equal hosts if possible; otherwise all share one host.
     """
     return tuple(
-        2 * worker // world.workers * _can_split_into_two_hosts(world) for worker in range(world.workers)
+        2 * worker // worker_context.workers * _can_split_into_two_hosts(worker_context)
+        for worker in range(worker_context.workers)
     )
 
 
-def _measure_gossip_error(averaging: str, world: WorkerContext, multi_worker_hosts: bool = False) -> float:
+def _measure_gossip_error(
+    averaging: str, worker_context: WorkerContext, multi_worker_hosts: bool = False
+) -> float:
     """Return the relative error of one gossip round among all workers against the exact mean."""
-    model = _build_model(world)
+    model = _build_model(worker_context)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     topology, hosts = (
-        ("hierarchical", _assign_multi_worker_hosts(world)) if multi_worker_hosts else ("complete", None)
+        ("hierarchical", _assign_multi_worker_hosts(worker_context))
+        if multi_worker_hosts
+        else ("complete", None)
     )
     handle = gossip(decentralize(optimizer, topology, averaging=averaging, hosts=hosts))
     for parameter in model.parameters():
@@ -82,43 +87,45 @@ def _measure_gossip_error(averaging: str, world: WorkerContext, multi_worker_hos
 
 
 def _measure_all_reduce_error(
-    fmt: str, world: WorkerContext, multi_worker_hosts: bool = False, compiled: bool = False
+    fmt: str, worker_context: WorkerContext, multi_worker_hosts: bool = False, compiled: bool = False
 ) -> float | None:
     """Return the relative error of the quantized All-Reduce's gradients, summed over several steps.
 
     In that sum, error feedback cancels all but the last step's quantization error. Return None if
     ``torch.compile`` was requested and fails.
     """
-    model = _build_model(world)
+    model = _build_model(worker_context)
     wrapped = DistributedDataParallel(model)
-    handler = QuantizedAllReduce(fmt, _assign_multi_worker_hosts(world) if multi_worker_hosts else None)
+    handler = QuantizedAllReduce(
+        fmt, _assign_multi_worker_hosts(worker_context) if multi_worker_hosts else None
+    )
     handler.attach(wrapped)
-    if compiled and not all(world.gather(handler.compile())):
+    if compiled and not all(worker_context.gather(handler.compile())):
         handler.close()
         return None
     reference, means = deepcopy(model), []
-    for x in torch.randn(_STEPS, 32, _WIDTH, device=world.device):
+    for x in torch.randn(_STEPS, 32, _WIDTH, device=worker_context.device):
         model.zero_grad()
         for module in (reference, wrapped):
             module(x).sin().sum().backward()
         means.append(_flatten(p.grad for p in model.parameters()))
     total = torch.stack(means).sum(0)
     error = _relative_error(total, _all_reduce_mean_(_flatten(p.grad for p in reference.parameters())))
-    equal = len(set(world.gather(int(total.view(torch.int32).sum())))) == 1
+    equal = len(set(worker_context.gather(int(total.view(torch.int32).sum())))) == 1
     handler.close()
     return error if equal else float("inf")  # replicas would drift apart
 
 
-def _measure_fsdp_error(world: WorkerContext) -> float:
+def _measure_fsdp_error(worker_context: WorkerContext) -> float:
     """Return the relative error of the quantized All-Reduce under FSDP2 in bf16.
 
     This catches a reduction that reads a layer's gradient buffer after FSDP2 has freed it.
     """
-    shards = 2 if _can_split_into_two_hosts(world) else 1
+    shards = 2 if _can_split_into_two_hosts(worker_context) else 1
     mesh = init_device_mesh(
-        world.device.type, (world.workers // shards, shards), mesh_dim_names=("dp", "shard")
+        worker_context.device.type, (worker_context.workers // shards, shards), mesh_dim_names=("dp", "shard")
     )
-    model = _build_model(world, layers=4)
+    model = _build_model(worker_context, layers=4)
     for parameter in model.parameters():
         dist.broadcast(parameter.detach(), src=0)
     reference = deepcopy(model).bfloat16()
@@ -126,14 +133,14 @@ def _measure_fsdp_error(world: WorkerContext) -> float:
         fully_shard(module, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16))
     handler = QuantizedAllReduce("int8", mesh=mesh["dp"])
     handler.attach(model)
-    for x in torch.randn(_STEPS, 32, _WIDTH, device=world.device, dtype=torch.bfloat16):
+    for x in torch.randn(_STEPS, 32, _WIDTH, device=worker_context.device, dtype=torch.bfloat16):
         reference(x).float().sin().sum().backward()
         loss = model(x).float().sin().sum()
         if x.is_cuda:  # as a slow network would
             run_on_side_stream(partial(torch.cuda._sleep, _DELAY_CYCLES), lane=0)
         loss.backward()
     means = (
-        _all_reduce_mean_(_flatten([p.grad]).float()).chunk(shards)[world.worker % shards]
+        _all_reduce_mean_(_flatten([p.grad]).float()).chunk(shards)[worker_context.worker % shards]
         for p in reference.parameters()
     )
     error = _relative_error(_flatten(p.grad for p in model.parameters()), _flatten(means))
@@ -164,19 +171,19 @@ COMPILED: Cases = {
 }
 
 
-def run_accuracy_checks(world: WorkerContext, cases: Cases = CASES) -> tuple[bool, str]:
+def run_accuracy_checks(worker_context: WorkerContext, cases: Cases = CASES) -> tuple[bool, str]:
     """Run the accuracy checks ``cases`` on all workers; return whether all pass, and a one-line report.
     Collective.
     """
     passed, parts = True, []
     for name, (case, limit) in cases.items():
-        if None in (errors := world.gather(case(world))):
+        if None in (errors := worker_context.gather(case(worker_context))):
             parts.append(f"{name}: {NO_COMPILER}")
             continue
         error = float(torch.tensor(errors).max())  # unlike max(), it keeps a NaN
         passed &= error <= limit
         parts.append(f"{name} {error:.1g}" + ("" if error <= limit else f" (expected at most {limit:g})"))
-    where = f"{world.workers} processes, {dist.get_backend()}"
+    where = f"{worker_context.workers} processes, {dist.get_backend()}"
     return passed, f"{where}; relative error against a plain All-Reduce: {', '.join(parts)}"
 
 

@@ -66,7 +66,8 @@ class CheckpointDir:
     def find_latest(self, *others: CheckpointDir) -> Path | None:
         """Return the latest complete checkpoint in this directory or ``others``; this one wins a tie.
 
-        A checkpoint that an interrupted save left under its backup name counts too; see :meth:`restore_backups`.
+        A checkpoint that an interrupted save left under its backup name counts too; see
+        :meth:`restore_backups`.
         """
         found = {n: path for each in (*others, self) for n, path in each.list_complete().items()}
         found |= {self.parse_number(path) or 0: path for path, _ in self._list_backed_up_checkpoints()}

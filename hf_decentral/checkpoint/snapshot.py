@@ -116,7 +116,7 @@ def get_loop_state(accelerator: Accelerator) -> State:
 def load_replica_state(accelerator: Accelerator, handles: list[Gossip], state: State) -> None:
     """Load the saved weights and optimizer states; weights that ``state`` lacks stay unchanged."""
     for handle in handles:
-        handle.discard()
+        handle.discard_exchange()
     models = get_models(accelerator)
     state = _move_state_to_device_mesh(next(chain(*(model.parameters() for model in models)), None), state)
     for model, values in zip(models, state["models"], strict=True):
@@ -171,7 +171,7 @@ def restart_from_weights(
 ) -> None:
     """Load ``weights`` and the saved hyperparameters, and reset the optimizers' state."""
     for handle in handles:
-        handle.discard()
+        handle.discard_exchange()
     for model, values in zip(get_models(accelerator), weights, strict=True):
         load_full_weights(model, values)
     for prepared, values in zip(accelerator._optimizers, state["optimizers"], strict=True):

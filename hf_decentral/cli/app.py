@@ -43,17 +43,17 @@ _FORMER_FLAGS = {"bandwidth": "link", "batch": "batch-size", "out": "output-dir"
 _METAVARS = {Path: "FOLDER", Path | None: "FILE", bool: ""}
 
 
-def _field_to_typer_parameter(field: Field[Any], kind: Any) -> inspect.Parameter:
+def _field_to_typer_parameter(field: Field[Any], field_type: Any) -> inspect.Parameter:
     """Convert a dataclass field to the annotated parameter from which typer builds a flag."""
     settings = dict(field.metadata)
     short = settings.pop("short", "")
     if settings.pop("positional", False):
         option = typer.Argument(show_default=False, **settings)
     else:
-        settings.setdefault("metavar", _METAVARS.get(kind))
+        settings.setdefault("metavar", _METAVARS.get(field_type))
         option = typer.Option(*filter(None, [short, f"--{field.name.replace('_', '-')}"]), **settings)
     default = inspect.Parameter.empty if field.default is MISSING else field.default
-    annotation = Annotated[kind, option]
+    annotation = Annotated[field_type, option]
     return inspect.Parameter(
         field.name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation
     )

@@ -212,8 +212,8 @@ def _group_row_ranges_by_size(
 
 @lru_cache(maxsize=1024)
 def _build_chunk(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int | None) -> GradientChunk:
-    """Return the :class:`GradientChunk` that sends these gradient row ranges, choosing its tile shape and rank. If 1
-    or 2 bits were asked for but would save few bytes over 4 bits, it uses 4.
+    """Return the :class:`GradientChunk` that sends these gradient row ranges, choosing its tile shape and
+    rank. If 1 or 2 bits were asked for but would save few bytes over 4 bits, it uses 4.
     """
     numel = sum(part.height * part.width for part in row_ranges)
     if bits is None:
@@ -231,8 +231,8 @@ def _build_chunk(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: i
 def _choose_tile_shape(
     row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int, rank: int
 ) -> GradientChunk:
-    """Return a :class:`GradientChunk` of these gradient row ranges, cut into sub-matrices (tiles) of the shape that
-    sends the fewest bytes.
+    """Return a :class:`GradientChunk` of these gradient row ranges, cut into sub-matrices (tiles) of the
+    shape that sends the fewest bytes.
     """
     matrices = Counter((part.height, part.width) for part in row_ranges)
 

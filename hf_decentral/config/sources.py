@@ -63,17 +63,17 @@ def check_setting_values(values: Mapping[str, Any]) -> None:
         parse_setting(name, value)
 
 
-def default_to_all_reduce(run: Settings) -> Settings:
+def default_to_all_reduce(settings: Settings) -> Settings:
     """Return the settings with ``topology="allreduce"``, unless the user has named a topology."""
-    if run.is_given("topology"):
-        return run
+    if settings.is_given("topology"):
+        return settings
     if default := os.environ.get(_DEFAULT_AVERAGING):
-        chosen = ["topology"] if run.is_given("averaging") else ["topology", "averaging"]
-        sources = dict(run.sources) | dict.fromkeys(chosen, _DEFAULT_AVERAGING)
-        averaging = run.averaging if run.is_given("averaging") else default
-        run = replace(run, averaging=averaging, sources=tuple(sources.items()))
-    check_all_reduce_supports(run.averaging)
-    return replace(run, topology=ALLREDUCE)
+        chosen = ["topology"] if settings.is_given("averaging") else ["topology", "averaging"]
+        sources = dict(settings.sources) | dict.fromkeys(chosen, _DEFAULT_AVERAGING)
+        averaging = settings.averaging if settings.is_given("averaging") else default
+        settings = replace(settings, averaging=averaging, sources=tuple(sources.items()))
+    check_all_reduce_supports(settings.averaging)
+    return replace(settings, topology=ALLREDUCE)
 
 
 def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:

@@ -112,7 +112,8 @@ class ElasticAllReduce(ElasticHandler):
 
     @contextmanager
     def backward(self, sync_gradients: bool) -> Iterator[None]:
-        """Wrap a backward pass and, if ``sync_gradients``, average the gradients over the hosts before it returns.
+        """Wrap a backward pass and, if ``sync_gradients``, average the gradients over the hosts before it
+        returns.
 
         Gradient clipping and the loss scaler then see the mean.
         """

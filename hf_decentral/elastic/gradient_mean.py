@@ -121,7 +121,7 @@ class GradientAverager:
             self._uncopied = []
 
     def _copy_then_reduce(
-        self, gradients: list[tuple[str, Tensor | None, Job | None]], steps: Steps
+        self, gradients: list[tuple[str, Tensor | None, Job | None]], collectives: Steps
     ) -> Steps:
         for name, gradient, ready in gradients:
             if ready is not None:
@@ -130,7 +130,7 @@ class GradientAverager:
                 self.means[name].zero_()
             else:
                 self.means[name].view_as(gradient).copy_(gradient)
-        yield from steps
+        yield from collectives
 
     def finish(self, scalars: HostScalars) -> list[Job]:
         """Submit the remaining gradients for averaging, send this host's scalars (``scalars``) to the others,

@@ -81,8 +81,8 @@ def _translate_gloo_errors() -> Iterator[None]:
 def _start_background_job(thread: BackgroundThread, work: Callable[[], Any]) -> Job:
     """Run ``work`` on a background thread, and return a function that waits for its result.
 
-    If ``work`` raises GroupBrokenError, only the message is stored for the waiting function to raise, since the
-    traceback would keep large buffers alive.
+    If ``work`` raises GroupBrokenError, only the message is stored for the waiting function to raise, since
+    the traceback would keep large buffers alive.
     """
 
     def attempt() -> tuple[Any, str | None]:
@@ -167,8 +167,8 @@ class HostGroup:
         return works
 
     def finish(self, works: list[Any], timeout: float | None = None) -> None:
-        """Block until the given sends and receives have completed; raise GroupBrokenError if one fails or times
-        out.
+        """Block until the given sends and receives have completed; raise GroupBrokenError if one fails or
+        times out.
         """
         with _translate_gloo_errors():
             while works:
@@ -246,7 +246,7 @@ class HostGroup:
         return job
 
     def _run_reduction_stage(
-        self, steps: Steps, previous: Job, tag: int, staging: PinnedMemoryStager
+        self, collectives: Steps, previous: Job, tag: int, staging: PinnedMemoryStager
     ) -> _PendingExchange | None:
         if self._closed:
             raise GroupBrokenError("the group was closed")
@@ -255,9 +255,9 @@ class HostGroup:
         with staging.on_side_stream():
             try:
                 if flight:
-                    hop, tensor, _ = steps.send(staging.to_device(flight.received.flatten(0, 1)))
+                    hop, tensor, _ = collectives.send(staging.to_device(flight.received.flatten(0, 1)))
                 else:
-                    hop, tensor, _ = next(steps)
+                    hop, tensor, _ = next(collectives)
             except StopIteration:
                 return None
             own = staging.to_cpu(tensor)
@@ -273,8 +273,8 @@ class HostGroup:
         return self.post_sends_and_receives(tag, [(peer, received[peer]) for peer in self.peers]), received
 
     def check_connection(self, peer: int) -> list[Any]:
-        """Test the connection to a peer by posting a receive that is never answered; raise GroupBrokenError if it
-        is closed.
+        """Test the connection to a peer by posting a receive that is never answered; raise GroupBrokenError
+        if it is closed.
 
         This extra receive is needed because gloo does not fail a partly received message when its connection
         closes.

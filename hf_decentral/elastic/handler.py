@@ -76,7 +76,8 @@ class ElasticHandler(SyncHandler):
     ) -> Iterator[int]:
         """Join the run, yield each remaining step number below ``total``, and then finish the run.
 
-        ``stateful`` is extra state to transfer, and ``shared_settings`` has values that must be equal on all hosts.
+        ``stateful`` is extra state to transfer, and ``shared_settings`` has values that must be equal on all
+        hosts.
         """
         for step in range(
             self.join(start, stateful, {"the number of steps": total, **shared_settings}), total
@@ -96,8 +97,8 @@ class ElasticHandler(SyncHandler):
             step: the number of steps that this host has already trained.
             objects: further training state to transfer, such as a scheduler, by name.
             run: further settings that must be equal on all hosts, by their name in error messages.
-            saved_step: the step of the checkpoint or model on this host's disk. Joining a run at an earlier step
-                is refused, since it would overwrite them.
+            saved_step: the step of the checkpoint or model on this host's disk. Joining a run at an earlier
+                step is refused, since it would overwrite them.
         """
         state = self._state = self._state or self._create_training_state(objects, run)
         for optimizer in self.optimizers:
@@ -281,7 +282,8 @@ def _unwrap_model(model: nn.Module) -> nn.Module:
 def _check_parameters_supported(model: nn.Module, params: Mapping[str, Tensor], num_trained: int) -> None:
     if not params or len(params) != num_trained:
         raise ParameterError(
-            f"prepared optimizers train {num_trained} parameters, of which {len(params)} are in prepared models",
+            f"prepared optimizers train {num_trained} parameters, "
+            f"of which {len(params)} are in prepared models",
             "with a lighthouse, models and optimizers are prepared before the loop",
             "call accelerator.prepare(model, optimizer) first",
         )

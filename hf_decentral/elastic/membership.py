@@ -141,8 +141,8 @@ class HostMembership:
         self._monitor.active_at = time.monotonic()
 
     def wait(self, jobs: Iterable[Job]) -> list[Any]:
-        """Wait for the group's background jobs and return their results; raise GroupBrokenError as soon as a host
-        leaves.
+        """Wait for the group's background jobs and return their results; raise GroupBrokenError as soon as a
+        host leaves.
         """
         self._waiting_since = time.monotonic()
         try:

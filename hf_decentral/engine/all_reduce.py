@@ -71,7 +71,8 @@ class QuantizedAllReduce:
     Communication in one backward pass:
 
     1. DDP passes each bucket to :meth:`reduce`; FSDP2 a module's shards to ``_reduce_fsdp_gradients``.
-    2. The gradients are split into fixed chunks. When a chunk is complete, ``QuantizedReducer.iter_collectives`` for it is
+    2. The gradients are split into fixed chunks. When a chunk is complete,
+    ``QuantizedReducer.iter_collectives`` for it is
        submitted to the ``CollectivePipeline``, and backward continues.
     3. Each chunk takes two all-to-alls between hosts, and two more inside hosts of several workers; see
        ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
@@ -345,8 +346,9 @@ class QuantizedAllReduce:
                 reduction.end_step(checksums)
 
     def _build_gradient_reduction(self, module: str, shapes: Shapes, device: torch.device) -> None:
-        """Create the :class:`QuantizedReducer` that averages a module's gradients of the given shapes, replacing any
-        earlier one. The quantization residuals of parameters that it leaves out are kept for later.
+        """Create the :class:`QuantizedReducer` that averages a module's gradients of the given shapes,
+        replacing any earlier one. The quantization residuals of parameters that it leaves out are kept for
+        later.
         """
         if module in self._reductions:
             for name, residual in self._reductions.pop(module).copy_residuals().items():

@@ -33,7 +33,7 @@ from hf_decentral.engine.step import assign_rules
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts, Topology
-from hf_decentral.transport import Memory, Processes, Transport, find_hosts
+from hf_decentral.transport import InMemoryTransport, ProcessTransport, Transport, find_hosts
 from hf_decentral.transport.groups import track_groups
 from hf_decentral.transport.processes import open_transport
 
@@ -148,14 +148,14 @@ def switch_topology(
         _check_same_rule_patterns(plan, old)
         plan.check_optimizer(handle.optimizer)
         if average:
-            handle.combine()
+            handle.combine_weights()
         return plan
 
     # Workers that are about to load a checkpoint may be at different steps.
     now: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
     plan = build_on_all_ranks(transport, build, lambda plan: plan.settings_to_compare + now)
     _create_groups_for_topology(transport, plan.topology)
-    handle.average_parameters() if average else handle.discard()
+    handle.average_parameters() if average else handle.discard_exchange()
     with torch.inference_mode(False), torch.no_grad():
         handle.set_plan(plan)
     return handle
@@ -200,7 +200,7 @@ def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None
 
 
 def _create_groups_for_topology(transport: Transport, topology: Topology) -> None:
-    if isinstance(transport, Processes):
+    if isinstance(transport, ProcessTransport):
         track_groups(partial(transport.prepare, topology), transport)
     else:
         transport.prepare(topology)
@@ -218,7 +218,7 @@ def _open_default_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Tra
             "make the Accelerator first (on a machine without GPU: Accelerator(cpu=True) or "
             "ACCELERATE_USE_CPU=true), or call torch.distributed.init_process_group",
         )
-    return Memory(1)
+    return InMemoryTransport(1)
 
 
 def _create_gossip_handle(
@@ -309,11 +309,11 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
     params = get_params(optimizer)
     own = {id(p) for p in params}
     for other in list_handles():
-        if other is not handle and other.owns(own):
+        if other is not handle and other.averages_any_of(own):
             other.named = None  # the new handle's rules apply from now on
             if other.lost is None:
                 other.average_parameters(model)  # keep what all have learned, not only worker 0
-            other.retire()
+            other.stop_gossip()
     if handle.workers > 1:
         broadcast_from_first_worker(handle.transport, get_trainable_params(optimizer))
         handle.mark_synchronized(params)

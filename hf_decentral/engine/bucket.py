@@ -16,7 +16,7 @@ from hf_decentral.averaging import Exchange, State
 from hf_decentral.averaging.rules import get_tensor_rule_index
 from hf_decentral.engine.parameters import count_shard_replicas, is_dense, to_local
 from hf_decentral.errors import ParameterError
-from hf_decentral.transport import Pending, Processes, Send, Transport
+from hf_decentral.transport import Pending, ProcessTransport, Send, Transport
 
 MAX_BUCKETS = 32  # buckets of one dtype
 _ALIGN_BYTES = 64  # a cache line, and the widest vector register
@@ -64,7 +64,7 @@ class BucketTransfer:
         with torch.inference_mode(False), torch.no_grad():
             if not self._background:
                 self._pending = self._start_send(cast("Send", next(self._exchange)))
-            elif isinstance(self._transport, Processes):
+            elif isinstance(self._transport, ProcessTransport):
                 self._join = self._transport.run_in_background(self._run_background_sends, like=self._x)
             else:
                 self._join = self._transport.run_in_background(self._run_background_sends)
@@ -96,8 +96,9 @@ class BucketTransfer:
             return self._transport.start(request, self.step, self._index)
 
     def _run_background_sends(self) -> None:
-        """Send the messages that the averaging method's generator requests, until it yields ``Joined``. The
-        code after that marker may write to the bucket, so it runs later, in the training thread.
+        """Send the messages that the averaging method's generator requests, until it yields
+        ``ResumeOnMainThread``. The code after that marker may write to the bucket, so it runs later, in the
+        training thread.
         """
         received = None
         while isinstance(request := self._exchange.send(received), Send):

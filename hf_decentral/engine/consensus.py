@@ -208,7 +208,7 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     reshard_fsdp_modules(fsdp_modules)
     params = {id(p) for p in model.parameters()}
     handles = list_handles()
-    owners = [handle for handle in handles if handle.owns(params)]
+    owners = [handle for handle in handles if handle.averages_any_of(params)]
     with ExitStack() as stack:
         stack.callback(reshard_fsdp_modules, fsdp_modules)
         for owner in owners:

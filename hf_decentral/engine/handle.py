@@ -40,7 +40,7 @@ class Gossip(GossipStep):
         self._remove_hooks: Callable[[], None] = lambda: None
         registry.register_handle(self)
 
-    def bind(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
+    def bind_model(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
         """Store the model that the optimizer trains, and the function that :meth:`remove` calls to unregister
         the gossip hooks.
         """
@@ -52,7 +52,7 @@ class Gossip(GossipStep):
         """Wait for the pending exchange with the neighbours and apply it to the parameters now, instead of in
         the next optimizer step.
         """
-        self.combine()
+        self.combine_weights()
 
     # ---- the mean of all workers ----
 
@@ -73,8 +73,8 @@ class Gossip(GossipStep):
         if self._is_alone:
             return
         with torch.inference_mode(False):
-            self.combine()
-            self.discard()
+            self.combine_weights()
+            self.discard_exchange()
             reshard_fsdp_modules(self._fsdp_modules)
             buckets = self._update_buckets()
             for bucket in buckets:
@@ -86,7 +86,7 @@ class Gossip(GossipStep):
 
     def buckets(self) -> ParameterBuckets:
         """Wait for pending messages, and return the buckets that group the exchanged parameters."""
-        self.finish()
+        self.finish_exchange()
         if self._buckets is not None and self._phase is GossipExchangeStatus.IN_FLIGHT:
             return self._buckets
         with torch.inference_mode(False), torch.no_grad():
@@ -137,15 +137,15 @@ class Gossip(GossipStep):
             return []
         return get_trainable_params(self.optimizer) if self._buckets is None else self._buckets.params
 
-    def owns(self, params: set[int]) -> bool:
+    def averages_any_of(self, params: set[int]) -> bool:
         """Return whether this optimizer averages any of the given parameters, a set of their ``id()``."""
         return any(id(p) in params for p in self.exchanged_params)
 
-    def retire(self) -> None:
+    def stop_gossip(self) -> None:
         """Stop this optimizer's gossip with the neighbours, because another optimizer trains its parameters
         from now on.
         """
-        self.discard()
+        self.discard_exchange()
         self._retired = True
         registry.unregister_handle(self)
 
@@ -157,8 +157,8 @@ class Gossip(GossipStep):
         every worker.
         """
         if self.lost is None:
-            self.combine()
-            self.discard()
+            self.combine_weights()
+            self.discard_exchange()
         self._remove_hooks()
         delattr(self.optimizer, registry.HANDLE)
         registry.unregister_handle(self)
@@ -176,7 +176,7 @@ class Gossip(GossipStep):
     def after_weights_load(self) -> None:
         """Discard the pending exchange after ``model.load_state_dict``, since it carries the old weights."""
         if self._phase is GossipExchangeStatus.IN_FLIGHT:
-            self.discard()
+            self.discard_exchange()
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's gossip state (step count, averaging state, pending exchanges) for an exact
@@ -224,7 +224,7 @@ class Gossip(GossipStep):
             before, now = state.get(name, getattr(plan, name)), getattr(plan, name)
             if matters and before != now and str(before).replace(" ", "") != str(now).replace(" ", ""):
                 raise checkpoint_mismatch_error(f"{name} {before!r}", f"{name} {now!r}")
-        self.discard()
+        self.discard_exchange()
         self.step = int(state.get("step", 0))
         self.skipped = int(state.get("skipped", 0))
         self._to_resend = {int(k): {**saved, "sent": saved["sent"].clone()} for k, saved in in_flight.items()}

@@ -25,7 +25,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.files import get_manual_path
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
-from hf_decentral.transport import Processes, find_hosts, messages
+from hf_decentral.transport import ProcessTransport, find_hosts, messages
 from hf_decentral.transport.lost import WorkerStatusStore, describe_cause, is_connection_error
 from hf_decentral.transport.processes import compute_ring_traffic_factor, gather_processes, open_transport
 from hf_decentral.transport.stopwatch import Stopwatch
@@ -95,7 +95,7 @@ class SyncHandler:
         self.tally, self.stopwatch = StepStatistics(), Stopwatch()
         self.save_on_signal: Callable[[], object] | None = None
         self._step_hooks: list[RemovableHandle] = []
-        self._transport: Processes | None = None
+        self._transport: ProcessTransport | None = None
         self._sent, self._waited = (
             _CumulativeTrafficCounter("sent_bytes"),
             _CumulativeTrafficCounter("waited_seconds"),
@@ -173,8 +173,8 @@ class SyncHandler:
         """
 
     def backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
-        """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker; ``sync_gradients``
-        is False while gradients only accumulate.
+        """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker;
+        ``sync_gradients`` is False while gradients only accumulate.
         """
         return self.translate_errors()
 
@@ -214,7 +214,7 @@ class SyncHandler:
     def exchanges_parameters(self, model: nn.Module) -> bool:
         """Return whether a decentralized optimizer averages any of this model's parameters by gossip."""
         params = {id(p) for p in model.parameters()}
-        return any(handle.owns(params) for handle in self.handles)
+        return any(handle.averages_any_of(params) for handle in self.handles)
 
     @property
     def sent_bytes(self) -> float:
@@ -232,7 +232,7 @@ class SyncHandler:
         """
         remote, workers = self.tally.remote or (), self.config.workers
         every = (self._transport, *(handle.transport for handle in self.handles))
-        transports = [own for own in every if isinstance(own, Processes)]
+        transports = [own for own in every if isinstance(own, ProcessTransport)]
         averaged = sum(own.averaged_to[k] for own in transports for k in remote)
         sent = averaged + sum(own.sent_to[k] for own in transports for k in remote)
         waited = self.waited_seconds + self.stopwatch.seconds
@@ -297,7 +297,7 @@ class SyncHandler:
     # ---- small messages ----
 
     @property
-    def transport(self) -> Processes:
+    def transport(self) -> ProcessTransport:
         """The handler's own transport, for small collectives outside optimizer steps. The first use opens it,
         and is collective.
         """
@@ -333,10 +333,10 @@ class SyncHandler:
                 others, -1, describe_cause(error)
             ) from error
 
-    def _find_open_transport(self) -> Processes | None:
+    def _find_open_transport(self) -> ProcessTransport | None:
         # An optimizer's comes first: it knows in which round the others wait.
         transports = (handle.transport for handle in self.handles)
-        return next((own for own in transports if isinstance(own, Processes)), self._transport)
+        return next((own for own in transports if isinstance(own, ProcessTransport)), self._transport)
 
 
 def gather_from_all_ranks(value: Any) -> list[Any]:

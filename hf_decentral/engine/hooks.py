@@ -86,7 +86,7 @@ class GossipHooks:
             if gossip.plan.order is Order.CTA:
                 # Before the hook with which FSDP2 gathers the parameters.
                 average = model.register_forward_pre_hook(
-                    ModelHook(lambda *_: gossip.average()), prepend=True
+                    ModelHook(lambda *_: gossip.average_with_neighbours()), prepend=True
                 )
                 self._handles.append(average)
         self._scaled: bool | None = getattr(optimizer, _SCALING, None)
@@ -172,7 +172,7 @@ class GossipHooks:
 
 def install_hooks(gossip: Gossip, model: nn.Module | None, guard: bool | None) -> None:
     """Register the optimizer and model hooks that run gossip in every optimizer step."""
-    gossip.bind(model, GossipHooks(gossip, model, guard).remove)
+    gossip.bind_model(model, GossipHooks(gossip, model, guard).remove)
 
 
 def find_step_frame() -> FrameType:

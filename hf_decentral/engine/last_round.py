@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.engine import registry
-from hf_decentral.transport import Processes
+from hf_decentral.transport import ProcessTransport
 
 if TYPE_CHECKING:
     from hf_decentral.engine.handle import Gossip
@@ -27,7 +27,7 @@ def abort_slow_exchanges(seconds: float) -> None:
 
 
 def _interrupt_transport(handle: Gossip) -> None:
-    if isinstance(handle.transport, Processes):
+    if isinstance(handle.transport, ProcessTransport):
         handle.transport.interrupt()
 
 

@@ -16,7 +16,7 @@ from hf_decentral.rounds import Order
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.topology.combinators import insert_local_steps
 
-__all__ = ["Order", "GossipPlan", "make_overlap_error", "make_plan"]
+__all__ = ["GossipPlan", "Order", "make_overlap_error", "make_plan"]
 
 
 def make_plan(
@@ -28,8 +28,8 @@ def make_plan(
     bucket_mb: float,
     delay: int | None = None,
 ) -> GossipPlan:
-    """Return the validated gossip settings (a :class:`GossipPlan`): the topology, the averaging method, and the
-    ``order``, which says whether workers average before, during or after the optimizer's update.
+    """Return the validated gossip settings (a :class:`GossipPlan`): the topology, the averaging method, and
+    the ``order``, which says whether workers average before, during or after the optimizer's update.
 
     Raises:
         SettingsError, TopologyError: a setting is invalid, or the settings are incompatible.

@@ -77,7 +77,7 @@ def _close_at_exit() -> None:
     for handle in handles:
         try:
             if not any(transfer.held for transfer in handle.transfers.values()):  # held after a signal
-                handle.finish()
+                handle.finish_exchange()
             handle.transport.close(handle.step)
         except DecentralizedError as error:
             logger.warning("the last exchange did not arrive: %s", error)

@@ -43,7 +43,7 @@ from hf_decentral.engine.plan import make_overlap_error
 from hf_decentral.engine.schedule import AdaptiveGossipSchedule
 from hf_decentral.errors import LaunchError, ParameterError, PeerLost
 from hf_decentral.rounds import Order, Round
-from hf_decentral.transport import Processes, Transport
+from hf_decentral.transport import ProcessTransport, Transport
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
@@ -142,20 +142,20 @@ class GossipStep:
         self._resume_after_load()
         stale = self.plan.order is Order.AWC and self._phase is not GossipExchangeStatus.COMBINED
         if self.plan.order is not Order.ATC:
-            self.average()
+            self.average_with_neighbours()
         buckets = self._update_buckets()
         if self.plan.method.gradient is not None:
             correct_gradients(self.plan.method, buckets, self._states.states, stale, self.transport)
 
-    def average(self) -> None:
+    def average_with_neighbours(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""
         if self._is_alone or self._suspended:
             return
         with torch.inference_mode(False), torch.no_grad():  # training reuses the buffers created here
             if self._phase is GossipExchangeStatus.READY:
                 self._update_buckets()
-                self.begin(self.step)
-            self.combine()
+                self.begin_exchange(self.step)
+            self.combine_weights()
 
     def after_step(self) -> None:
         """Start sending the updated parameters to the neighbours; in the adapt-then-combine order, also wait
@@ -166,17 +166,17 @@ class GossipStep:
         elif self.plan.order is Order.ATC:
             if self.plan.extra_delay:  # apply a delayed round first, since the next may begin in this step
                 self._phase = GossipExchangeStatus.IN_FLIGHT
-                self.combine()
-            self.begin(self.step)
-            self.combine()
+                self.combine_weights()
+            self.begin_exchange(self.step)
+            self.combine_weights()
             self.step += 1
             self._phase = GossipExchangeStatus.READY
         else:
-            self.begin(self.step + 1)
+            self.begin_exchange(self.step + 1)
 
     # ---- finish, combine, begin ----
 
-    def finish(self) -> None:
+    def finish_exchange(self) -> None:
         """Wait until all pending gossip messages are sent and received, without changing the parameters.
 
         Raises:
@@ -189,7 +189,7 @@ class GossipStep:
             if self._schedule is not None:
                 self._schedule.wait()
 
-    def combine(self) -> None:
+    def combine_weights(self) -> None:
         """Average the parameters with those received from the neighbours, each bucket as soon as it has
         arrived. A delayed exchange is applied only once its step is reached.
 
@@ -218,7 +218,7 @@ class GossipStep:
                     self._schedule.wait_for_distance_estimate()
         self._phase = GossipExchangeStatus.COMBINED
 
-    def begin(self, step: int) -> None:
+    def begin_exchange(self, step: int) -> None:
         """Start sending the parameters to this worker's neighbours of ``step``, without waiting."""
         buckets = self._buckets if self._buckets is not None else self._update_buckets()
         with self._handle_peer_lost():
@@ -273,12 +273,12 @@ class GossipStep:
         if plan.method.scales:
             bucket.copy_to_params(bucket.x)
 
-    def discard(self) -> None:
+    def discard_exchange(self) -> None:
         """Wait for the pending parameter exchange with the neighbours and drop its result; call it before
         loading other parameters.
         """
         if self.lost is None:
-            self.finish()
+            self.finish_exchange()
         for bucket in self._buckets or ():
             bucket.transfer = None
         self._to_resend.clear()
@@ -318,7 +318,7 @@ class GossipStep:
         ):
             self.apply_rules()
             if buckets is not None:
-                self.discard()  # a delayed exchange belongs to the old buckets
+                self.discard_exchange()  # a delayed exchange belongs to the old buckets
             buckets = self._buckets = self._build_buckets(get_trainable_params(self.optimizer))
             self.mark_synchronized(buckets.params)
         self._checked = current
@@ -403,7 +403,7 @@ class GossipStep:
         Never on a GPU, where the kernels that use its result are already queued.
         """
         on_cpu = all(bucket.x.is_cpu for bucket in self._buckets or ())
-        return on_cpu and self._can_stop_early and isinstance(self.transport, Processes)
+        return on_cpu and self._can_stop_early and isinstance(self.transport, ProcessTransport)
 
     def abandon_exchanges(self) -> None:
         """Abandon the pending gossip exchanges and start no new ones, so that a stopping run can save."""
@@ -444,7 +444,7 @@ class GossipStep:
             if stopping.probe is not None and transfers and self.can_abandon_exchanges:
                 self.waiting_since = time.monotonic()
                 try:  # in the background, since nothing wakes a thread that waits inside gloo
-                    cast(Processes, self.transport).run_in_background(wait, due_buckets[0].x)()
+                    cast(ProcessTransport, self.transport).run_in_background(wait, due_buckets[0].x)()
                 finally:
                     self.waiting_since = None
 

@@ -49,7 +49,7 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
     def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
         begins, active, params = self._switch_step, self._active, {id(p) for p in model.parameters()}
         return lambda: any(
-            h.step >= begins and (h in active or h.owns(params)) for h in registry.list_handles()
+            h.step >= begins and (h in active or h.averages_any_of(params)) for h in registry.list_handles()
         )
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:

@@ -65,22 +65,22 @@ def add_time_to_baseline_loss(runs: Sequence[FinishedRun | MethodRuns]) -> None:
             run.summary[TIME_TO_LOSS] = None if target is None else time_to_loss(*curve, target)
 
 
-def compute_loss_gap(method: MethodRuns, baseline: MethodRuns) -> float | None:
+def compute_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> float | None:
     """Return ``method's final loss / baseline's final loss - 1``; None if a loss is missing or not finite."""
-    loss, target = method.mean("val_loss"), baseline.mean("val_loss")
+    loss, target = method_runs.mean("val_loss"), baseline.mean("val_loss")
     return None if loss is None or not target else loss / target - 1
 
 
-def ties_with_baseline(method: MethodRuns, baseline: MethodRuns) -> bool:
+def ties_with_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> bool:
     """Return whether a method's final loss matches the baseline's: the two differ by at most 0.5 % (`LEVEL`),
     or the method wins with some seeds and loses with others.
     """
-    gap, gaps = compute_loss_gap(method, baseline), _compute_loss_gaps_by_seed(method, baseline)
+    gap, gaps = compute_loss_gap(method_runs, baseline), _compute_loss_gaps_by_seed(method_runs, baseline)
     return gap is not None and (abs(gap) <= LEVEL or min(gaps) < 0 < max(gaps))
 
 
-def _compute_loss_gaps_by_seed(method: MethodRuns, baseline: MethodRuns) -> list[float]:
-    pairs = zip(method.get_seed_values("val_loss"), baseline.get_seed_values("val_loss"), strict=False)
+def _compute_loss_gaps_by_seed(method_runs: MethodRuns, baseline: MethodRuns) -> list[float]:
+    pairs = zip(method_runs.get_seed_values("val_loss"), baseline.get_seed_values("val_loss"), strict=False)
     return [loss / target - 1 for loss, target in pairs if target]
 
 
@@ -92,9 +92,9 @@ def describe_outcomes(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
     """
     baseline, *others = wrap_as_method_runs(runs)
 
-    def sort_key(method: MethodRuns) -> tuple[float, float]:
-        gap = 0 if ties_with_baseline(method, baseline) else compute_loss_gap(method, baseline)
-        return math.inf if gap is None else gap, method.mean("seconds") or 0
+    def sort_key(method_runs: MethodRuns) -> tuple[float, float]:
+        gap = 0 if ties_with_baseline(method_runs, baseline) else compute_loss_gap(method_runs, baseline)
+        return math.inf if gap is None else gap, method_runs.mean("seconds") or 0
 
     trained = [method for method in others if method.runs[0].was_trained]
     return [
@@ -108,28 +108,28 @@ def format_duration(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:,.0f} s"
 
 
-def _describe_result_vs_baseline(method: MethodRuns, baseline: MethodRuns) -> str:
+def _describe_result_vs_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> str:
     """Describe a method's final loss and time relative to the baseline's."""
-    name, gap = baseline.label, compute_loss_gap(method, baseline)
+    name, gap = baseline.label, compute_loss_gap(method_runs, baseline)
     if gap is None:
         return f"cannot be compared with {name}: a loss is not finite, or was not measured"
-    if not ties_with_baseline(method, baseline):
+    if not ties_with_baseline(method_runs, baseline):
         quality = f"{100 * abs(gap):.1f} % {'above' if gap > 0 else 'below'} {name}'s loss"
     elif abs(gap) <= LEVEL:
         quality = f"level with {name} ({100 * gap:+.2f} % in loss)"
     else:
-        gaps = _compute_loss_gaps_by_seed(method, baseline)
+        gaps = _compute_loss_gaps_by_seed(method_runs, baseline)
         spread = f"{100 * min(gaps):+.1f} to {100 * max(gaps):+.1f} % in loss"
         quality = f"level with {name} within the scatter of {len(gaps)} seeds ({spread})"
-    return f"ends {quality}{_describe_time_and_steps(method, baseline)}"
+    return f"ends {quality}{_describe_time_and_steps(method_runs, baseline)}"
 
 
-def _describe_time_and_steps(method: MethodRuns, baseline: MethodRuns) -> str:
+def _describe_time_and_steps(method_runs: MethodRuns, baseline: MethodRuns) -> str:
     """Return a phrase that compares a method's training time with the baseline's, and its number of steps if
     that differs.
     """
-    seconds, base_seconds = method.mean("seconds"), baseline.mean("seconds")
-    steps, base_steps = method.mean("steps"), baseline.mean("steps")
+    seconds, base_seconds = method_runs.mean("seconds"), baseline.mean("seconds")
+    steps, base_steps = method_runs.mean("steps"), baseline.mean("steps")
     text = ""
     if seconds and base_seconds:
         same = math.isclose(seconds, base_seconds, rel_tol=_SAME_TIME)

@@ -143,8 +143,8 @@ class Experiment:
         next.
 
         Args:
-            estimated_times: whether the slow link is estimated rather than emulated. If so, a run's time limit also
-                counts the time that its sent bytes would take on that link.
+            estimated_times: whether the slow link is estimated rather than emulated. If so, a run's time
+                limit also counts the time that its sent bytes would take on that link.
         """
         jobs = []
         limit: Flags = {}

@@ -22,7 +22,8 @@ def plot_comparison(
     method compares with the baseline.
 
     Args:
-        runs: runs that were passed through :func:`hf_decentral.experiments.compare.add_time_to_baseline_loss`.
+        runs: runs that were passed through
+            :func:`hf_decentral.experiments.compare.add_time_to_baseline_loss`.
         path: the image file to write.
         setup_text: the shared setup, shown as a caption.
         estimated_times: whether to label the times as estimated from the bytes sent, rather than measured.
@@ -85,12 +86,12 @@ def _draw_loss_curves(axes: Any, x: str, methods: Sequence[MethodRuns], styles: 
     return first_lines
 
 
-def _format_curve_label(method: MethodRuns) -> str:
+def _format_curve_label(method_runs: MethodRuns) -> str:
     """Return a curve's label: the method with its final loss and time."""
-    loss, seconds = method.mean("val_loss"), method.mean("seconds")
-    if loss is None or not seconds or not method.runs[0].was_trained:
-        return method.label
-    return f"{method.label}: {loss:.3f} in {format_duration(seconds)}"
+    loss, seconds = method_runs.mean("val_loss"), method_runs.mean("seconds")
+    if loss is None or not seconds or not method_runs.runs[0].was_trained:
+        return method_runs.label
+    return f"{method_runs.label}: {loss:.3f} in {format_duration(seconds)}"
 
 
 def _draw_score_bars(axes: Any, key: str, methods: Sequence[MethodRuns], styles: Sequence[Style]) -> None:

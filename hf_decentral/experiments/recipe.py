@@ -26,7 +26,7 @@ from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.files import ConfigLoader, read_config_nodes, read_text
 
-__all__ = ["at_least", "option", "parse"]
+__all__ = ["check_minimums", "option", "parse"]
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
     return kind(**vars(given))
 
 
-def at_least(settings: object, smallest: int, names: Sequence[str]) -> None:
+def check_minimums(settings: object, smallest: int, names: Sequence[str]) -> None:
     """Raise if one of the named settings is below ``smallest``; None is accepted."""
     for name in names:
         value = getattr(settings, name)

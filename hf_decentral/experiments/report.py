@@ -110,13 +110,13 @@ class MethodComparison:
         return content
 
 
-def _collect_metric_statistics(method: MethodRuns) -> dict[str, Any]:
+def _collect_metric_statistics(method_runs: MethodRuns) -> dict[str, Any]:
     """Return the mean, standard deviation and per-seed values of a method's metrics."""
-    content: dict[str, Any] = {"label": method.label}
+    content: dict[str, Any] = {"label": method_runs.label}
     for key, row in tables.ROWS.items():
-        values = [run.get(key) for run in method.runs]
+        values = [run.get(key) for run in method_runs.runs]
         if row.averaged:
-            content[key] = {"mean": method.mean(key), "sd": method.std(key), "values": values}
+            content[key] = {"mean": method_runs.mean(key), "sd": method_runs.std(key), "values": values}
         elif key.endswith("p_value") or key == "seed":
             content[key] = values
     return content

@@ -107,8 +107,8 @@ class RunFolder:
             self.write("settings.json", settings)
 
     def _check_same_settings(self, settings: Mapping[str, Any], immutable_keys: Iterable[str]) -> None:
-        """Compare a resumed run's settings with the saved ones. Raise if one named in ``immutable_keys`` has changed,
-        and warn about other changes.
+        """Compare a resumed run's settings with the saved ones. Raise if one named in ``immutable_keys`` has
+        changed, and warn about other changes.
         """
         path = self.output / "settings.json"
         try:

@@ -44,15 +44,19 @@ class TrainingDuration:
         self._first: tuple[int, float] | None = None  # step and seconds of the first estimate
         self._validations = 0
 
-    def steps(self, plugin: DecentralizedPlugin, start: int, same: Mapping[str, object]) -> Iterator[int]:
-        """Yield the index of each training step until the run ends. Call :meth:`update` after each step."""
+    def iterate_steps(
+        self, plugin: DecentralizedPlugin, start: int, same: Mapping[str, object]
+    ) -> Iterator[int]:
+        """Yield the index of each training step until the run ends. Call :meth:`update_total_steps` after
+        each step.
+        """
         for step in plugin.steps(self.total if self._seconds is None else sys.maxsize, start, same):
             if step >= self.total:
                 plugin.average_parameters()
                 return
             yield step
 
-    def update(self, step: int, meter: Meter, gather: Callable[[float], list[float]]) -> None:
+    def update_total_steps(self, step: int, meter: Meter, gather: Callable[[float], list[float]]) -> None:
         """Re-estimate how many steps fit into the time limit, if a new estimate is due at ``step``.
 
         Collective.

@@ -120,8 +120,8 @@ class ExperimentRunner:
     def _describe_setup(self, platform: str) -> str:
         return f"{self.experiment.recipe_file.stem}, {self.experiment.workers} workers on {platform}"
 
-    def _build_script_command(self, state: RunFolderState) -> list[str]:
-        return [*self.experiment.build_script_command(state.job), *state.get_resume_flags()]
+    def _build_script_command(self, run_state: RunFolderState) -> list[str]:
+        return [*self.experiment.build_script_command(run_state.job), *run_state.get_resume_flags()]
 
     def _create_launcher(self, stack: ExitStack) -> LocalLauncher:
         """Return a launcher on GPUs, on CPUs or on emulated hosts, whichever the link and machine allow."""
@@ -155,10 +155,10 @@ class ExperimentRunner:
                 pending.append(state)
         return pending
 
-    def _prepare_run_folder(self, state: RunFolderState) -> None:
+    def _prepare_run_folder(self, run_state: RunFolderState) -> None:
         # The index must never describe a mix of old and new runs.
         (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
-        state.prepare_folder(self.overwrite)
+        run_state.prepare_folder(self.overwrite)
 
     def _check_flags_and_data(self, pending_runs: Sequence[RunFolderState], offline: bool) -> None:
         """Run the training script with ``--prepare_only`` before any training, to validate per-variant flags
@@ -175,11 +175,11 @@ class ExperimentRunner:
                 self._print(f"# Checking flags and preparing data; see {log}")
                 launchers.run_data_preparation(self.experiment.build_script_command(state.job), log)
 
-    def _launch_training_run(self, state: RunFolderState, launcher: LocalLauncher) -> None:
-        self._prepare_run_folder(state)
+    def _launch_training_run(self, run_state: RunFolderState, launcher: LocalLauncher) -> None:
+        self._prepare_run_folder(run_state)
         launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
-        with _show_progress(self.console, state):
-            launcher.run(self._build_script_command(state), state.job.folder / LOG)
+        with _show_progress(self.console, run_state):
+            launcher.run(self._build_script_command(run_state), run_state.job.folder / LOG)
 
     @property
     def _cluster_description(self) -> str:
@@ -228,19 +228,19 @@ class ExperimentRunner:
         self._print(f"logs and models: {output}")
 
 
-def _may_download_from_hub(state: RunFolderState) -> bool:
-    named = any(name in state.settings for name in ("model", "dataset", "dataset_name"))
-    return named or not state.settings.get("tokenizer", "bpe:").startswith("bpe:")
+def _may_download_from_hub(run_state: RunFolderState) -> bool:
+    named = any(name in run_state.settings for name in ("model", "dataset", "dataset_name"))
+    return named or not run_state.settings.get("tokenizer", "bpe:").startswith("bpe:")
 
 
 @contextmanager
-def _show_progress(console: Console, state: RunFolderState) -> Iterator[None]:
+def _show_progress(console: Console, run_state: RunFolderState) -> Iterator[None]:
     """Show a progress bar that follows the run's metrics.jsonl."""
-    folder, steps = state.job.folder, state.settings.get("max_steps", "")
+    folder, steps = run_state.job.folder, run_state.settings.get("max_steps", "")
     name = TextColumn("{task.description:<22}", markup=False)
     count = (
         MofNCompleteColumn()
-        if catalog.get_variant(state.job.variant).trains_model
+        if catalog.get_variant(run_state.job.variant).trains_model
         else TextColumn("evaluating")
     )
     with Progress(name, BarColumn(), count, TimeElapsedColumn(), console=console) as progress:

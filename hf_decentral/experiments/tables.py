@@ -51,9 +51,9 @@ _WITHOUT_TRAINING = ("bleu", "bleu_p_value", "meteor", "meteor_p_value", "val_lo
 _TIMES = ("seconds", "step_seconds")
 
 
-def format_cell(method: MethodRuns, key: str) -> str:
+def format_cell(method_runs: MethodRuns, key: str) -> str:
     """Format a method's result ``key`` as a table cell, as mean ± standard deviation if its seeds differ."""
-    row, values, first = ROWS[key], method.get_seed_values(key), method.runs[0]
+    row, values, first = ROWS[key], method_runs.get_seed_values(key), method_runs.runs[0]
     if not values or (not first.was_trained and key not in _WITHOUT_TRAINING):
         return _MISSING
     if not row.averaged:
@@ -62,7 +62,11 @@ def format_cell(method: MethodRuns, key: str) -> str:
     text = _format_mean_and_sd(
         row, statistics.fmean(values), statistics.stdev(values) if len(values) > 1 else None
     )
-    return text if len(values) == len(method.runs) else f"{text} ({len(values)} of {len(method.runs)} seeds)"
+    return (
+        text
+        if len(values) == len(method_runs.runs)
+        else f"{text} ({len(values)} of {len(method_runs.runs)} seeds)"
+    )
 
 
 def _format_mean_and_sd(row_format: TableRowFormat, mean: float, sd: float | None) -> str:
@@ -108,11 +112,11 @@ def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], estimated_t
     return _build_table(["", *(method.label for method in methods)], rows)
 
 
-def _format_loss_gap(method: MethodRuns, baseline: MethodRuns) -> str:
-    gap = compute_loss_gap(method, baseline)
+def _format_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> str:
+    gap = compute_loss_gap(method_runs, baseline)
     if gap is None:
         return _MISSING
-    return "level" if ties_with_baseline(method, baseline) else f"{100 * gap:+.1f} %"
+    return "level" if ties_with_baseline(method_runs, baseline) else f"{100 * gap:+.1f} %"
 
 
 def build_paper_table(methods: Sequence[MethodRuns], estimated_times: bool = False) -> Table:

@@ -107,24 +107,24 @@ class MachineAdmitter:
             ConnectionTestRequest(self._first.id, secrets.token_hex(4), by_rank, new_ids), *new_ids
         )
 
-    def _admit_initial_machines(self, joins: list[JoinRequest]) -> None:
+    def _admit_initial_machines(self, join_requests: list[JoinRequest]) -> None:
         """Assign node ranks and start the connection tests, once all machines have asked to join."""
-        missing = self._offer.machines - 1 - len(joins)
+        missing = self._offer.machines - 1 - len(join_requests)
         self._print_join_progress(
-            joins, f" Waiting for {format_count(missing, 'more machine')}." if missing else ""
+            join_requests, f" Waiting for {format_count(missing, 'more machine')}." if missing else ""
         )
         if missing:
             return
-        first = replace(self._first, address=_choose_own_address(joins))
+        first = replace(self._first, address=_choose_own_address(join_requests))
         # Not by arrival: a machine that resumes from its own disk needs the rank that it had.
-        others = sorted((join.machine for join in joins), key=lambda m: (m.host, m.address, m.folder))
+        others = sorted((join.machine for join in join_requests), key=lambda m: (m.host, m.address, m.folder))
         machines = [replace(machine, rank=rank) for rank, machine in enumerate([first, *others])]
         self._start_connection_tests(machines, [machine.id for machine in machines])
 
-    def _print_join_progress(self, joins: list[JoinRequest], waiting_note: str) -> None:
-        for sender in self._waiting.keys() - {join.sender for join in joins}:
+    def _print_join_progress(self, join_requests: list[JoinRequest], waiting_note: str) -> None:
+        for sender in self._waiting.keys() - {join.sender for join in join_requests}:
             print_message(f"Machine {self._waiting.pop(sender)[0]} has left.{waiting_note}")
-        for join in joins:
+        for join in join_requests:
             if join.sender not in self._waiting:
                 self._waiting[join.sender] = join.machine, time.monotonic()
                 print_message(f"Machine {join.machine} has joined.{waiting_note}")
@@ -135,10 +135,10 @@ class MachineAdmitter:
                 "in this one's firewall."
             )
 
-    def _admit_during_training(self, join: JoinRequest) -> None:
+    def _admit_during_training(self, request: JoinRequest) -> None:
         """Give a machine that joins during training a free node rank, preferably the one it had before."""
-        state, machine = self._session.state, join.machine
-        asked_at = self._waiting.setdefault(join.sender, (machine, time.monotonic()))[1]
+        state, machine = self._session.state, request.machine
+        asked_at = self._waiting.setdefault(request.sender, (machine, time.monotonic()))[1]
         waited = time.monotonic() - asked_at
         present = state.list_present_machines()
         free = sorted(set(range(self._offer.machines)) - {other.rank for other in present})
@@ -167,10 +167,10 @@ def _is_same_machine(machine: MachineInfo, other_machine: MachineInfo) -> bool:
     )
 
 
-def _choose_own_address(joins: list[JoinRequest]) -> str:
+def _choose_own_address(join_requests: list[JoinRequest]) -> str:
     """Return the address to advertise for this machine: the one that most joining machines connected to."""
     addresses = []
-    for join in joins:
+    for join in join_requests:
         with suppress(OSError, ValueError):  # through a forwarded port, they have dialed another machine's
             own = find_interface(join.dialed) is not None
             addresses.append(join.dialed if own else get_source_address(join.machine.address))

@@ -78,8 +78,8 @@ def _find_device_mismatches(
         )
     elif announcement.elastic and first_machine.processes != other_machine.processes:
         yield LaunchError(
-            f"machine {other_machine} has {format_count(other_machine.processes, 'worker')} and {first_machine} has "
-            f"{first_machine.processes}",
+            f"machine {other_machine} has {format_count(other_machine.processes, 'worker')} and "
+            f"{first_machine} has {first_machine.processes}",
             "with --elastic all machines have equally many",
             f"give --processes {min(first_machine.processes, other_machine.processes)} on every machine",
         )

@@ -56,9 +56,9 @@ def poll_until(session: LauncherSession, condition: Callable[[], object], second
         session.poll()
 
 
-def read_stop_signal(end: ProcessExitInfo) -> int:
+def read_stop_signal(exit_info: ProcessExitInfo) -> int:
     """Return the stop signal encoded in a worker's exit status (128 + signal number), or 0 if none."""
-    return end.status - 128 if end.status - 128 in STOP_SIGNALS else 0
+    return exit_info.status - 128 if exit_info.status - 128 in STOP_SIGNALS else 0
 
 
 def _describe_stop_by_signal(stop: StopSignalNotice, exits: list[ProcessExitInfo]) -> str:

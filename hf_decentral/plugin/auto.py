@@ -84,7 +84,7 @@ class TopologyChooser:
                 )
             )
 
-    def to_arguments(self) -> dict[str, Any]:
+    def get_decentralize_kwargs(self) -> dict[str, Any]:
         """Return the topology and averaging arguments for ``decentralize()``.
 
         Before the choice is made, they describe a topology in which no worker communicates.
@@ -97,8 +97,8 @@ class TopologyChooser:
         """Start timing an optimizer's steps, so that its topology can be chosen from the step times.
 
         If the settings name a file of saved cluster measurements, the topology is chosen from it at once, and
-        the call is collective. ``max_param_bytes`` is the size in bytes of the parameters of the run's largest
-        optimizer; it is checked against the model size in that file.
+        the call is collective. ``max_param_bytes`` is the size in bytes of the parameters of the run's
+        largest optimizer; it is checked against the model size in that file.
 
         Raises:
             SettingsError: no topology supports the settings, or the file is for another cluster or model.

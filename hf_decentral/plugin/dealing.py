@@ -45,7 +45,7 @@ def shard_dataset(dataset: Any, slot: int, slots: int) -> Any:
 
 
 def shard_loader(
-    loader: DataLoader[Any], accelerator: Accelerator, run: Settings, seeds: dict[int, int]
+    loader: DataLoader[Any], accelerator: Accelerator, settings: Settings, seeds: dict[int, int]
 ) -> Any:
     """Prepare a loader so that it yields this process's share of the batches that DDP would read.
 
@@ -59,7 +59,7 @@ def shard_loader(
     seeds.setdefault(number, (generator or torch).initial_seed() if given is None else given)
     prepare = partial(accelerator.prepare, loader)
     dealt: Any = build_sharded_loader(
-        prepare, accelerator, run, lambda: seeds[number], lambda: dealt.iteration
+        prepare, accelerator, settings, lambda: seeds[number], lambda: dealt.iteration
     )
     if dealt is None:
         raise DataError(
@@ -73,7 +73,7 @@ def shard_loader(
 def build_sharded_loader(
     build: Callable[[], Any],
     accelerator: Accelerator,
-    run: Settings,
+    settings: Settings,
     seed: Callable[[], int],
     epoch: Callable[[], int],
 ) -> Any | None:
@@ -85,8 +85,8 @@ def build_sharded_loader(
         seed, epoch: functions that return the run's seed and current epoch, so all hosts shuffle alike.
     """
     state, own = accelerator.state, (accelerator.num_processes, accelerator.process_index)
-    total = (run.slots or 1) * own[0]
-    state.num_processes, state.process_index = total, (run.slot or 0) * own[0] + own[1]
+    total = (settings.slots or 1) * own[0]
+    state.num_processes, state.process_index = total, (settings.slot or 0) * own[0] + own[1]
     try:
         with _use_temporary_seed(seed()):
             loader = build()

@@ -35,17 +35,19 @@ def check_unsharded(accelerator: Accelerator, topology_object: object) -> None:
         raise make_unsupported_error(str(given), "expected unsharded models, and a topology by its name")
 
 
-def make_handler(run: Settings, config: SyncConfig) -> ElasticHandler:
+def make_handler(settings: Settings, config: SyncConfig) -> ElasticHandler:
     """Return the synchronization handler of a fault-tolerant run; raise if a setting rules it out."""
-    timeouts = run.comm_timeout, run.join_timeout or JOIN_TIMEOUT
-    elastic = ElasticConfig(str(run.lighthouse), run.slot or 0, run.slots or 1, *timeouts)
-    if run.strategy.gossips:
-        _check_elastic_gossip_settings(run)
-        _check_topology_survives_host_loss(run.topology, elastic)
+    timeouts = settings.comm_timeout, settings.join_timeout or JOIN_TIMEOUT
+    elastic = ElasticConfig(str(settings.lighthouse), settings.slot or 0, settings.slots or 1, *timeouts)
+    if settings.strategy.gossips:
+        _check_elastic_gossip_settings(settings)
+        _check_topology_survives_host_loss(settings.topology, elastic)
     require_torchft()
     if elastic.majority == elastic.slots:
         warn_once("With fewer than 3 hosts, training pauses until a lost host is back.")
-    return (ElasticGossip if run.strategy.gossips else ElasticAllReduce)(config, elastic, run.topology)
+    return (ElasticGossip if settings.strategy.gossips else ElasticAllReduce)(
+        config, elastic, settings.topology
+    )
 
 
 def _check_elastic_gossip_settings(settings: Settings) -> None:

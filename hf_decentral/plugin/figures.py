@@ -41,25 +41,29 @@ class RunSummary:
     is_complete: bool = True
 
 
-def compute_run_metrics(run: RunSummary) -> dict[str, float]:
+def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
     """Return a run's metrics for experiment trackers, such as time and bytes per step, where known."""
-    processes = [totals for unit in run.totals for totals in unit if totals.steps > 1]
-    figures: dict[str, float] = {} if run.faults is None else asdict(run.faults)
-    if run.link is not None:
-        figures["link_mbit_min" if run.link.is_lower_bound else "link_mbit"] = run.link.bits_per_second / 1e6
+    processes = [totals for unit in summary.totals for totals in unit if totals.steps > 1]
+    figures: dict[str, float] = {} if summary.faults is None else asdict(summary.faults)
+    if summary.link is not None:
+        figures["link_mbit_min" if summary.link.is_lower_bound else "link_mbit"] = (
+            summary.link.bits_per_second / 1e6
+        )
     if processes:
         figures["step_seconds"] = fmean(t.seconds / (t.steps - 1) for t in processes)
-    if processes and run.is_complete:
-        figures["bytes_per_step"] = sum(t.sent_bytes / (t.steps - 1) for t in processes) / len(run.totals)
-        figures["ddp_bytes_per_step"] = sum(t.ddp_bytes / (t.steps - 1) for t in processes) / len(run.totals)
-        if averaged := sum(t.averaged_bytes / (t.steps - 1) for t in processes) / len(run.totals):
+    if processes and summary.is_complete:
+        figures["bytes_per_step"] = sum(t.sent_bytes / (t.steps - 1) for t in processes) / len(summary.totals)
+        figures["ddp_bytes_per_step"] = sum(t.ddp_bytes / (t.steps - 1) for t in processes) / len(
+            summary.totals
+        )
+        if averaged := sum(t.averaged_bytes / (t.steps - 1) for t in processes) / len(summary.totals):
             figures["averaged_bytes_per_step"] = averaged
     if processes and all(t.waited_seconds is not None for t in processes):
         figures["wait_share"] = fmean(min(1.0, (t.waited_seconds or 0.0) / t.seconds) for t in processes)
-    if "wait_share" in figures and run.is_complete:
-        figures |= _find_slowest_host(run.compute_seconds)
-        if run.link is not None and not run.is_ddp:
-            figures |= _estimate_ddp_step_time(run, run.link, processes, figures)
+    if "wait_share" in figures and summary.is_complete:
+        figures |= _find_slowest_host(summary.compute_seconds)
+        if summary.link is not None and not summary.is_ddp:
+            figures |= _estimate_ddp_step_time(summary, summary.link, processes, figures)
     return {KEY_PREFIX + name: value for name, value in figures.items()}
 
 
@@ -71,7 +75,7 @@ def _find_slowest_host(seconds: Mapping[int, float]) -> dict[str, float]:
 
 
 def _estimate_ddp_step_time(
-    run: RunSummary,
+    summary: RunSummary,
     link: LinkBandwidth,
     process_totals: Sequence[TrainingTotals],
     metrics: Mapping[str, float],
@@ -82,7 +86,9 @@ def _estimate_ddp_step_time(
     overlap, and adds this run's other waiting: latency, uneven steps, evaluations and checkpoints.
     """
     busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in process_totals)
-    busy = max([busy, *run.compute_seconds.values()]) if run.faults else busy  # only this host's totals then
+    busy = (
+        max([busy, *summary.compute_seconds.values()]) if summary.faults else busy
+    )  # only this host's totals then
     transfer = 8 * metrics["ddp_bytes_per_step"] / link.bits_per_second
     own_transfer = 8 * metrics["bytes_per_step"] / link.bits_per_second
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
@@ -92,34 +98,34 @@ def _estimate_ddp_step_time(
     return {"ddp_step_seconds_min": busy + exposed, "ddp_step_seconds_max": longest}
 
 
-def format_report(run: RunSummary, metrics: Mapping[str, float]) -> str:
+def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     """Return the text of the end-of-run report: step time, bytes sent, waiting, and a comparison with DDP."""
     known = {name.removeprefix(KEY_PREFIX): value for name, value in metrics.items()}
-    steps = max(totals.steps for unit in run.totals for totals in unit)
+    steps = max(totals.steps for unit in summary.totals for totals in unit)
     if "step_seconds" not in known:
         return f"{PREFIX} one step is too few for a report."
     rows = {
-        "sent": _describe_sent_bytes(run, known),
+        "sent": _describe_sent_bytes(summary, known),
         "of which": _describe_model_averaging_traffic(known),
         "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
-        "link": _describe_link_bandwidth(run.link),
-        "slowest": _describe_slowest_host(run, known),
-        "faults": _describe_host_failures(run.faults),
+        "link": _describe_link_bandwidth(summary.link),
+        "slowest": _describe_slowest_host(summary, known),
+        "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),
     }
-    head = f"{PREFIX} {steps} steps, {_format_seconds(known['step_seconds'])} each{run.note}."
+    head = f"{PREFIX} {steps} steps, {_format_seconds(known['step_seconds'])} each{summary.note}."
     return "\n".join([head, *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
 
 
-def _describe_sent_bytes(run: RunSummary, metrics: Mapping[str, float]) -> str:
+def _describe_sent_bytes(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     if "bytes_per_step" not in metrics:
         return ""
     sent, ddp = metrics["bytes_per_step"], metrics["ddp_bytes_per_step"]
-    text = f"{_format_with_unit(sent, 'B')} per {run.unit} and step"
-    if run.is_ddp or not (sent and ddp):
+    text = f"{_format_with_unit(sent, 'B')} per {summary.unit} and step"
+    if summary.is_ddp or not (sent and ddp):
         return (
             f"{text} (this run is plain DDP)"
-            if run.is_ddp
+            if summary.is_ddp
             else f"{text}; DDP sends {_format_with_unit(ddp, 'B')}"
         )
     if 0.95 < ddp / sent < 1.05:
@@ -142,12 +148,12 @@ def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
     return f"{'at least ' * link.is_lower_bound}{rate}, measured before training"
 
 
-def _describe_slowest_host(run: RunSummary, metrics: Mapping[str, float]) -> str:
+def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     if "slowest" not in metrics:
         return ""
     if metrics["slowest_factor"] < _NOTICEABLE:
-        return f"none: the {run.unit}s compute equally fast, within {_NOTICEABLE - 1:.0%}"
-    name = run.names[int(metrics["slowest"])]
+        return f"none: the {summary.unit}s compute equally fast, within {_NOTICEABLE - 1:.0%}"
+    name = summary.names[int(metrics["slowest"])]
     return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest"
 
 

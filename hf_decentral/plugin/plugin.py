@@ -229,7 +229,7 @@ class DecentralizedPlugin:
     def _get_gossip_options(self) -> dict[str, Any]:
         run = self.settings
         topology = self._topology_object or run.strategy.gossip_topology
-        chosen = self.auto.to_arguments() if self.auto is not None else {}
+        chosen = self.auto.get_decentralize_kwargs() if self.auto is not None else {}
         return {"topology": topology, "order": run.order, "delay": run.delay, **chosen}
 
     @property

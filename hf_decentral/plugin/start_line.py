@@ -11,7 +11,7 @@ PREFIX = "hf-decentral:"
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
 
 
-def describe_run(run: Settings, workers: int, processes: int, hosts: int, sharding: str = "") -> str:
+def describe_run(settings: Settings, workers: int, processes: int, hosts: int, sharding: str = "") -> str:
     """Return the line printed at the start of a run: its workers and hosts, and how they synchronize.
 
     Args:
@@ -19,16 +19,16 @@ def describe_run(run: Settings, workers: int, processes: int, hosts: int, shardi
     """
     who = describe_workers(workers, processes)
     if workers == 1:
-        return format_start_line(f"{who} trains alone", run)
-    how = describe_strategy(run.strategy, hosts > 1)
+        return format_start_line(f"{who} trains alone", settings)
+    how = describe_strategy(settings.strategy, hosts > 1)
     if sharding:
         how = f"are synchronized by {sharding} alone, with no quantization or gossip"
-    return format_start_line(f"{who} on {hosts} host{'s' * (hosts != 1)} {how}", run)
+    return format_start_line(f"{who} on {hosts} host{'s' * (hosts != 1)} {how}", settings)
 
 
-def format_start_line(sentence: str, run: Settings) -> str:
+def format_start_line(sentence: str, settings: Settings) -> str:
     """Return ``sentence`` as a run's first log line, with the package name and non-default settings added."""
-    changed = ", ".join(_list_non_default_settings(run))
+    changed = ", ".join(_list_non_default_settings(settings))
     return f"{PREFIX} {sentence}." + (f" Settings: {changed}." if changed else "")
 
 

@@ -119,13 +119,13 @@ def _apply_patches(
         yield
     except SystemExit as end:
         if not end.code and not {"-h", "--help"} & {*script_args}:
-            patch().finish()
+            patch().finish_run()
         raise
     except KeyboardInterrupt:  # a Trainer that has saved raises SystemExit
         if os.environ.get("LOCAL_RANK", "0") == "0":
             sys.stderr.write("The script did not handle Ctrl-C: expect no new checkpoint.\n")
         raise
-    patch().finish()
+    patch().finish_run()
 
 
 def run_script(path: Path, script_args: Sequence[str], options: Mapping[str, str] | None = None) -> None:

@@ -137,7 +137,8 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         training epoch.
 
         Args:
-            other_plugins: the plugins of the script's other Accelerators, whose models may train on these batches.
+            other_plugins: the plugins of the script's other Accelerators, whose models may train on these
+                batches.
         """
         own = LoaderIteration.from_reader_frame(sys._getframe(1))
         refs = weakref.ref(self), *other_plugins  # an epoch must not keep the earlier models of a sweep alive

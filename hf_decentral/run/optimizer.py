@@ -18,7 +18,7 @@ CONVERTIBLE = ("accumadam", "accumadamw")
 _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
 
 
-def convert_to_accumadam(optimizer: Optimizer, run: Settings) -> None:
+def convert_to_accumadam(optimizer: Optimizer, settings: Settings) -> None:
     """Convert Adam to AccumAdam, or AdamW to AccumAdamW, and log it; warn about any other optimizer.
 
     The conversion is in place, because the script and its scheduler hold references to the optimizer.
@@ -38,7 +38,7 @@ def convert_to_accumadam(optimizer: Optimizer, run: Settings) -> None:
     optimizer.__class__ = AccumAdamW if decoupled else AccumAdam
     optimizer._patch_step_function()  # torch adds the step hooks to a class when it is first constructed
     vars(optimizer).pop("_step_supports_amp_scaling", None)  # of fused=True
-    window = {"accum": run.accum, "horizon": run.horizon}
+    window = {"accum": settings.accum, "horizon": settings.horizon}
     optimizer.defaults.update(window, fused=None)
     for group in groups if not optimizer.state else ():
         group.update(window, fused=None)

@@ -71,7 +71,7 @@ class ScriptPatches:
         self._hub_variables = _read_hub_env_variables()
         register_optimizer_step_post_hook(self._track_optimizer_step)
 
-    def finish(self) -> None:
+    def finish_run(self) -> None:
         """Print the run report at the script's end; warn about unused settings and weights that were never
         averaged.
         """
@@ -82,13 +82,13 @@ class ScriptPatches:
             plugin.warn_if_never_averaged()
 
     def _run_forked_process(self, original: Method, process: BaseProcess) -> None:
-        """Run a forked process, and call :meth:`finish` in it if it trained.
+        """Run a forked process, and call :meth:`finish_run` in it if it trained.
 
         A forked worker, as of ``notebook_launcher``, never reaches the end of the script.
         """
         original(process)
         if self._trained_in == os.getpid():  # not in a DataLoader's worker
-            self.finish()
+            self.finish_run()
             self._child_finished[0] = True
 
     def _list_live_plugins(self) -> list[UnmodifiedLoopPlugin]:

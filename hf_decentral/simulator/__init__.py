@@ -10,16 +10,18 @@ if TYPE_CHECKING:
     from hf_decentral.simulator import problems
     from hf_decentral.simulator.base import Problem
     from hf_decentral.simulator.engine import simulate
-    from hf_decentral.simulator.results import Point, Run
+    from hf_decentral.simulator.results import MetricsPoint, SimulationResult
 
-__all__ = ["Point", "Problem", "Run", "problems", "simulate"]
+__all__ = ["MetricsPoint", "Point", "Problem", "Run", "SimulationResult", "problems", "simulate"]
 
 __getattr__ = make_lazy_getattr(
     __name__,
     {
+        "MetricsPoint": "results",
         "Point": "results",
         "Problem": "base",
         "Run": "results",
+        "SimulationResult": "results",
         "problems": "",
         "simulate": "engine",
     },

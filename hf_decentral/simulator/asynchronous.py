@@ -20,7 +20,7 @@ from hf_decentral.simulator.lockstep import (
     make_decentralize_arguments,
     make_non_finite_error,
 )
-from hf_decentral.simulator.members import MembershipSchedule, find_neighbours
+from hf_decentral.simulator.members import Members, find_neighbours
 from hf_decentral.simulator.pairs import PairwiseGossipSimulator, Replicas
 from hf_decentral.simulator.results import (
     SimulationSettings,
@@ -35,17 +35,17 @@ DEFAULT_CLUSTER = Cluster("gaussian(1, 0.1)")
 """The compute times used if no cluster is given."""
 
 
-def _build_neighbour_topology(setup: SimulationSettings) -> Topology:
+def _build_neighbour_topology(settings: SimulationSettings) -> Topology:
     """Return the graph from which asynchronous workers pick their neighbours: the run's topology, built as if
     they communicated in every step.
 
     Raise SettingsError if the topology follows a schedule of steps, since these workers share no step count.
     """
     graph: Topology = make_decentralize_arguments(
-        replace(setup, algorithm=replace(setup.algorithm, period=1))
+        replace(settings, algorithm=replace(settings.algorithm, period=1))
     )["topology"]
     if graph.least or graph.phases or "every(" in graph.name.replace("every(1,", ""):
-        expected = f"one without a schedule: {setup.algorithm} has no global step to follow it by"
+        expected = f"one without a schedule: {settings.algorithm} has no global step to follow it by"
         advice = "name a graph such as 'ring'; for local steps use swarm_sgd with a period"
         raise out_of_range("topology", graph.name, expected, advice)
     return graph
@@ -83,7 +83,7 @@ class AsyncSimulation:
         self.gradients = WorkerGradientComputer(problem, self.params, self._shards, setup.batch, chunk)
         self._optimizer = per_worker.PerWorkerOptimizer(self.params, problem.model, optimizer)
         message = self._x[0].numel() * self._x.element_size()
-        members = setup.members or MembershipSchedule(workers)
+        members = setup.members or Members(workers)
         self._pairs: PairwiseGossipSimulator = (rule.make if rule else PairwiseGossipSimulator)(
             cluster or DEFAULT_CLUSTER,
             find_neighbours(graph),

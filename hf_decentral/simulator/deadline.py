@@ -24,10 +24,10 @@ class DeadlineCluster(Cluster):
         """Return each worker's compute time, at most the deadline."""
         return np.minimum(super().seconds(workers, step, seed), self.deadline)
 
-    def count_finished_samples(self, setup: SimulationSettings, step: int) -> list[int]:
+    def count_finished_samples(self, settings: SimulationSettings, step: int) -> list[int]:
         """Return how many samples of its batch each worker finishes before the deadline."""
-        shares = np.minimum(1, self.deadline / super().seconds(setup.workers, step, setup.seed))
-        return [int(share * setup.batch + 1e-9) for share in shares]  # 0.1 / 0.3 of 3 samples is one
+        shares = np.minimum(1, self.deadline / super().seconds(settings.workers, step, settings.seed))
+        return [int(share * settings.batch + 1e-9) for share in shares]  # 0.1 / 0.3 of 3 samples is one
 
 
 def apply_compute_deadline(

@@ -21,8 +21,8 @@ from hf_decentral.simulator.base import Problem, describe_object_stably, hash_te
 from hf_decentral.simulator.deadline import apply_compute_deadline
 from hf_decentral.simulator.diagnostics import measure_diagnostics
 from hf_decentral.simulator.lockstep import LockstepSimulation
-from hf_decentral.simulator.members import MembershipSchedule
-from hf_decentral.simulator.results import Point, Run, SimulationSettings
+from hf_decentral.simulator.members import Members
+from hf_decentral.simulator.results import MetricsPoint, SimulationResult, SimulationSettings
 from hf_decentral.simulator.save import SimulationCheckpoint, defer_interrupt
 from hf_decentral.timing import Cluster
 from hf_decentral.topology.base import Topology
@@ -66,8 +66,8 @@ def simulate(
     deadline: float | None = None,
     diagnostics: bool = False,
     **changes: Unpack[AlgorithmOverrides],
-) -> Run:
-    """Train with many workers in this process, using the code of real training; return a :class:`Run`.
+) -> SimulationResult:
+    """Train with many workers in this process, using the code of real training, and return the result.
 
     Args:
         problem, algorithm, topology: names or objects; some algorithms have their own topology.
@@ -78,7 +78,7 @@ def simulate(
         cluster, deadline: compute times, links and hosts; the seconds after which a batch is cut short.
         deaths, joins: when a worker leaves or joins: in steps, or in seconds if there is no global step.
         progress, save: a callback for the count of steps; a checkpoint file, from which the call resumes.
-        diagnostics: also record sharpness and the effective learning rate; see :class:`Point`.
+        diagnostics: also record sharpness and the effective learning rate; see :class:`MetricsPoint`.
         changes: ``lr``, ``averaging``, ``order``, ``period``, ``delay``, which override the algorithm's.
 
     Raises:
@@ -99,44 +99,46 @@ def simulate(
 
 
 def _run_simulation(
-    setup: SimulationSettings,
+    settings: SimulationSettings,
     cluster: Cluster | None,
     steps: int,
     record_every: int,
     progress: Callable[[int], None] | None,
     checkpoint_path: Path | None,
-) -> Run:
+) -> SimulationResult:
     """Run a simulation to its last step and return its result; resume if ``checkpoint_path`` exists."""
     checkpoint = (
         None
         if checkpoint_path is None
-        else SimulationCheckpoint(checkpoint_path, _describe_run(setup, steps, record_every, cluster))
+        else SimulationCheckpoint(checkpoint_path, _describe_run(settings, steps, record_every, cluster))
     )
     state = None if checkpoint is None else checkpoint.load()
     if state is not None and "run" in state:
-        return Run(**{**state["run"], "points": tuple(Point(**point) for point in state["run"]["points"])})
+        return SimulationResult(
+            **{**state["run"], "points": tuple(MetricsPoint(**point) for point in state["run"]["points"])}
+        )
     kind: type[LockstepSimulation] | type[AsyncSimulation] = (
-        AsyncSimulation if setup.algorithm.alone else LockstepSimulation
+        AsyncSimulation if settings.algorithm.alone else LockstepSimulation
     )
-    simulation = kind(setup, None if state is None else state["simulation"]["chunk"], cluster)
-    points: list[Point] = []
+    simulation = kind(settings, None if state is None else state["simulation"]["chunk"], cluster)
+    points: list[MetricsPoint] = []
     if state is not None:
         # Before version 0.2, checkpoints stored the clock at the top level.
         simulation.load_state_dict({"clock": state.get("clock"), **state["simulation"]})
-        points = [Point(**point) for point in state["points"]]
+        points = [MetricsPoint(**point) for point in state["points"]]
         del state
     step_iterator = _iterate_timed_steps(simulation, steps, record_every, points)
     seconds = _run_steps(simulation, step_iterator, points, progress, checkpoint)
-    run = Run(
-        problem=setup.problem.name,
-        algorithm=str(setup.algorithm),
+    run = SimulationResult(
+        problem=settings.problem.name,
+        algorithm=str(settings.algorithm),
         topology=simulation.topology.name,
-        workers=setup.workers,
-        seed=setup.seed,
+        workers=settings.workers,
+        seed=settings.seed,
         steps=steps,
-        skew=setup.skew,
-        lr=setup.algorithm.lr,
-        averaging=setup.algorithm.averaging,
+        skew=settings.skew,
+        lr=settings.algorithm.lr,
+        averaging=settings.algorithm.averaging,
         step_seconds=median(seconds) if seconds else 0.0,
         skipped=simulation.skipped,
         points=tuple(points),
@@ -149,7 +151,7 @@ def _run_simulation(
 def _run_steps(
     simulation: LockstepSimulation | AsyncSimulation,
     step_iterator: Iterator[float],
-    points: list[Point],
+    points: list[MetricsPoint],
     progress: Callable[[int], None] | None,
     checkpoint: SimulationCheckpoint | None,
 ) -> list[float]:
@@ -177,7 +179,10 @@ def _run_steps(
 
 
 def _iterate_timed_steps(
-    simulation: LockstepSimulation | AsyncSimulation, steps: int, record_every: int, points: list[Point]
+    simulation: LockstepSimulation | AsyncSimulation,
+    steps: int,
+    record_every: int,
+    points: list[MetricsPoint],
 ) -> Iterator[float]:
     """Advance the simulation one step at a time, and yield the real seconds that each step took.
 
@@ -195,7 +200,7 @@ def _iterate_timed_steps(
             distance = simulation.measure_consensus_distance()
             sent, clock = simulation.sent_bytes, simulation.seconds
             extra = _measure_live_worker_diagnostics(simulation) if simulation.setup.diagnostics else {}
-            points.append(Point(step, train_loss, loss, accuracy, distance, sent, clock, **extra))
+            points.append(MetricsPoint(step, train_loss, loss, accuracy, distance, sent, clock, **extra))
         if step == steps:
             return
         begun = perf_counter()
@@ -244,11 +249,11 @@ def _check_arguments(counts_by_name: dict[str, int], seed: int, nan: str) -> Non
 
 def _build_membership_schedule(
     deaths: Times, joins: Times, workers: int, steps: int, algorithm: Algorithm
-) -> MembershipSchedule | None:
+) -> Members | None:
     """Return the schedule by which workers leave (``deaths``) and join the run, or None if none do."""
     if not deaths and not joins:
         return None
-    members = MembershipSchedule(workers, deaths or {}, joins or {})
+    members = Members(workers, deaths or {}, joins or {})
     if not algorithm.alone and members.change_times[-1] > steps:
         raise SettingsError(
             f"deaths or joins name step {members.change_times[-1]:g} of a run of {steps} steps",
@@ -259,10 +264,10 @@ def _build_membership_schedule(
 
 
 def _describe_run(
-    setup: SimulationSettings, steps: int, record: int, cluster: Cluster | None
+    settings: SimulationSettings, steps: int, record: int, cluster: Cluster | None
 ) -> dict[str, Any]:
     """Return all settings that affect a run's result, to check that a checkpoint belongs to the same run."""
-    problem, algorithm, topology = setup.problem, setup.algorithm, setup.topology
+    problem, algorithm, topology = settings.problem, settings.algorithm, settings.topology
     return {
         "problem": problem.name,
         "parameters": sum(p.numel() for p in problem.model.parameters()),
@@ -274,14 +279,14 @@ def _describe_run(
             f.name: repr(getattr(algorithm, f.name)) for f in fields(algorithm) if f.name not in _NOT_COMPARED
         },
         "asked topology": topology if isinstance(topology, str) else repr([r.key for r in topology.rounds()]),
-        "workers": setup.workers,
+        "workers": settings.workers,
         "steps": steps,
-        "batch": setup.batch,
-        "seed": setup.seed,
-        "skew": setup.skew,
-        "nan": "skip" if setup.skip else "stop",
+        "batch": settings.batch,
+        "seed": settings.seed,
+        "skew": settings.skew,
+        "nan": "skip" if settings.skip else "stop",
         "record": record,
         "cluster": repr(cluster),
-        "members": repr(setup.members),
-        "diagnostics": setup.diagnostics or None,  # None matches checkpoints without this key
+        "members": repr(settings.members),
+        "diagnostics": settings.diagnostics or None,  # None matches checkpoints without this key
     }

@@ -15,7 +15,7 @@ from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range
 from hf_decentral.simulator import footprint, per_worker, shards
 from hf_decentral.simulator.deadline import DeadlineCluster
 from hf_decentral.simulator.gradients import WorkerGradientComputer, stack_parameters
-from hf_decentral.simulator.members import MembershipSchedule, find_donors, find_neighbours
+from hf_decentral.simulator.members import Members, find_donors, find_neighbours
 from hf_decentral.simulator.results import (
     SimulationSettings,
     compute_consensus_distance,
@@ -24,7 +24,7 @@ from hf_decentral.simulator.results import (
 )
 from hf_decentral.timing import Clock, Cluster
 from hf_decentral.timing.clock import RoundTraffic
-from hf_decentral.transport import Memory, Pending, Send
+from hf_decentral.transport import InMemoryTransport, Pending, Send
 
 BUCKET_MB = 4.0
 _MAX_NAMED_WORKERS = 8  # in an error message
@@ -33,7 +33,7 @@ _Phase = dict[tuple[int, bool], RoundTraffic]
 """Messages that are in flight together, by the id of their round and whether they are compressed."""
 
 
-class ByteCountingTransport(Memory):
+class ByteCountingTransport(InMemoryTransport):
     """An in-memory transport that records the bytes sent in each communication round.
 
     It also keeps the total without the latest round, for checkpoints: a round that is in flight at a
@@ -99,7 +99,7 @@ class LockstepSimulation:
         problem, optimizer = setup.problem, make_optimizer_factory(setup.algorithm)
         arguments = make_decentralize_arguments(setup)
         plan = build_gossip_plan(arguments)
-        self._members = setup.members or MembershipSchedule(setup.workers)
+        self._members = setup.members or Members(setup.workers)
         if setup.members is not None:
             self._neighbours = find_neighbours(arguments["topology"])
             arguments["topology"] = setup.members.restrict_to_live_workers(arguments["topology"])
@@ -136,7 +136,7 @@ class LockstepSimulation:
             self._admit_joining_workers()
             if self.handle.plan.order is Order.CTA:
                 self.between_steps = False
-                self.handle.average()
+                self.handle.average_with_neighbours()
                 self.between_steps = True
             losses = self.gradients(self.done, self.absent)
             bad, present = self.gradients.bad, self.setup.workers - len(self.absent)
@@ -199,7 +199,7 @@ class LockstepSimulation:
         optimizer state.
         """
         for worker in self._members.get_joining_workers(self.done):
-            self.handle.combine()  # finish the exchange in flight, which carries older parameters
+            self.handle.combine_weights()  # finish the exchange in flight, which carries older parameters
             near = list(find_donors(worker, self._neighbours, self.absent))
             for p in self.params.values():
                 x = p.detach()
@@ -214,7 +214,7 @@ class LockstepSimulation:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the run, as tensors and plain values."""
-        self.handle.finish()
+        self.handle.finish_exchange()
         # A round that is still in flight is sent again on resume.
         sent_again = any(bucket.in_flight_step == self.transport.latest for bucket in self.handle.buckets())
         return {
@@ -242,12 +242,12 @@ class LockstepSimulation:
             self._clock.load_state_dict(state["clock"])
 
 
-def make_decentralize_arguments(setup: SimulationSettings) -> dict[str, Any]:
+def make_decentralize_arguments(settings: SimulationSettings) -> dict[str, Any]:
     """Return the arguments of ``decentralize()`` for a run, with the topology built."""
-    algorithm, topology = setup.algorithm, setup.topology
+    algorithm, topology = settings.algorithm, settings.topology
     if isinstance(topology, str):
         arguments = algorithm.to_arguments(topology)
-        rounds = topologies.build(arguments["topology"], setup.workers, setup.hosts, setup.seed)
+        rounds = topologies.build(arguments["topology"], settings.workers, settings.hosts, settings.seed)
         return {**arguments, "topology": rounds}
     if algorithm.topology != "{topology}":
         raise SettingsError(
@@ -256,13 +256,13 @@ def make_decentralize_arguments(setup: SimulationSettings) -> dict[str, Any]:
             "expected the name of a topology",
             "give a name of `hf-decentral topology list`, or an Algorithm with topology='{topology}'",
         )
-    if topology.workers != setup.workers:
+    if topology.workers != settings.workers:
         advice = "build the topology for the workers of this run"
-        raise out_of_range("topology.workers", topology.workers, f"{setup.workers}, as workers", advice)
+        raise out_of_range("topology.workers", topology.workers, f"{settings.workers}, as workers", advice)
     return {**algorithm.to_arguments(topology.name), "topology": topology}
 
 
-def _build_plan_for_changing_workers(arguments: dict[str, Any], members: MembershipSchedule) -> GossipPlan:
+def _build_plan_for_changing_workers(arguments: dict[str, Any], members: Members) -> GossipPlan:
     """Build the gossip plan for a run in which workers leave or join; raise if the averaging method does not
     support that.
     """

@@ -51,8 +51,9 @@ def find_partners(neighbours: Neighbours, split: bool = False) -> list[list[int]
     return [[] if split and i % 2 == 0 else near for i, near in enumerate(pairs)]
 
 
+# Checkpoints store this class's repr, so its name and fields must stay.
 @dataclass(frozen=True)
-class MembershipSchedule:
+class Members:
     """A schedule of when workers leave (``deaths``) and join (``joins``) a simulated run.
 
     Times are step numbers in a synchronous run, and simulated seconds in an asynchronous one.

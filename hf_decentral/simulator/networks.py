@@ -13,7 +13,7 @@ from torch.nn import functional
 
 from hf_decentral.errors import DataError, out_of_range
 from hf_decentral.simulator.base import Data, Problem, seed_torch
-from hf_decentral.text.corpus import resolve
+from hf_decentral.text.corpus import open_corpus
 
 MNIST_VARIABLE = "HF_DECENTRAL_MNIST"
 """The environment variable that names the MNIST file."""
@@ -189,7 +189,7 @@ def build_char_gpt(
     """
     if dim < 1 or heads < 1 or dim % heads:
         raise out_of_range("dim", dim, f"a multiple of heads={heads}", "change one of them")
-    corpus = resolve(None if data is None else str(data))
+    corpus = open_corpus(None if data is None else str(data))
     text = "\n".join(corpus.documents(0))
     vocabulary = {character: k for k, character in enumerate(sorted(set(text)))}
     tokens = torch.tensor([vocabulary[character] for character in text])

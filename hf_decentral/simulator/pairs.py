@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import out_of_range
-from hf_decentral.simulator.members import MembershipSchedule, Neighbours, find_donors, find_partners
+from hf_decentral.simulator.members import Members, Neighbours, find_donors, find_partners
 from hf_decentral.timing.cluster import Cluster, RandomStreamId, draw_uniform
 from hf_decentral.timing.links import NetworkCostModel
 
@@ -41,7 +41,8 @@ class Replicas:
 
     Attributes:
         copies: a buffer ``[W, P]`` with each worker's parameter snapshot, which is overwritten by the
-            gradient computed at it. A checkpoint needs ``x``, ``copies`` and the state of :class:`PairwiseGossipSimulator`.
+            gradient computed at it. A checkpoint needs ``x``, ``copies`` and the state of
+            :class:`PairwiseGossipSimulator`.
     """
 
     def __init__(
@@ -147,7 +148,7 @@ class PairwiseGossipSimulator:
     ) -> None:
         workers = len(neighbours)
         cluster.check(workers)
-        members = MembershipSchedule(workers, deaths or {}, joins or {})
+        members = Members(workers, deaths or {}, joins or {})
         self._partners = find_partners(neighbours)
         self._cluster, self._neighbours, self._seed, self._bytes = cluster, neighbours, seed, message_bytes
         self._links = NetworkCostModel(cluster, workers)

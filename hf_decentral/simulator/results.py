@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator.base import Problem
-from hf_decentral.simulator.members import MembershipSchedule
+from hf_decentral.simulator.members import Members
 from hf_decentral.topology.base import Hosts, Topology
 
 _EVAL_BATCH_SIZE = 256
@@ -41,7 +41,7 @@ class SimulationSettings:
     skew: float | None = None
     skip: bool = False  # whether a non-finite gradient skips the worker's step instead of ending the run
     hosts: Hosts = None
-    members: MembershipSchedule | None = None  # deaths and joins; None: there are none
+    members: Members | None = None  # deaths and joins; None: there are none
     diagnostics: bool = False
 
 
@@ -80,7 +80,7 @@ def evaluate(problem: Problem, params: dict[str, Tensor]) -> tuple[float, float 
 
 
 @dataclass(frozen=True)
-class Point:
+class MetricsPoint:
     """The metrics of a simulated run, measured at one step.
 
     Attributes:
@@ -109,7 +109,7 @@ class Point:
 
 
 @dataclass(frozen=True)
-class Run:
+class SimulationResult:
     """The result of a simulated run: its settings and measurements.
 
     Attributes:
@@ -136,7 +136,7 @@ class Run:
     averaging: str
     step_seconds: float
     skipped: int
-    points: tuple[Point, ...]
+    points: tuple[MetricsPoint, ...]
 
     @property
     def loss(self) -> float:

@@ -143,7 +143,7 @@ class SweepRunStore:
 class SweepResult(NamedTuple):
     """The finished and the failed runs of a sweep, as dicts for JSON."""
 
-    runs: list[dict[str, Any]]  # ``Run.as_dict()``, plus the problem's ``optimum`` or None
+    runs: list[dict[str, Any]]  # ``SimulationResult.as_dict()``, plus the problem's ``optimum`` or None
     refused: list[dict[str, Any]]  # a `SweepCombination` (seed None: all of them) and the ``reason``
 
 

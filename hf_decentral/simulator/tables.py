@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from rich.table import Table
 
-Runs = Sequence[Mapping[str, Any]]  # results of ``Run.as_dict()``
+Runs = Sequence[Mapping[str, Any]]  # results of ``SimulationResult.as_dict()``
 
 
 class SeedRunGroup(NamedTuple):

@@ -7,7 +7,7 @@ pairs = load_pairs("en", "de")                                   # source and ta
 vocabulary = load_vocabulary(pairs["train"])                     # a BPE that both languages share
 model = transformer("small", vocabulary)                         # a MarianMTModel
 train = encode(pairs["train"], vocabulary)                       # input_ids, attention_mask, labels
-batches = TokenBatches(lengths(train), 4_096, worker=0, workers=4, seed=0)
+batches = TokenBatches(get_token_counts(train), 4_096, worker=0, workers=4, seed=0)
 
 bleu(predictions, references, target_lang="de").score            # `meteor` works alike
 """
@@ -20,8 +20,8 @@ from hf_decentral._later import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral.text.batches import ContextBatches, StreamBatches, TokenBatches
-    from hf_decentral.text.corpus import Corpus, resolve
-    from hf_decentral.text.encoding import encode, language_id, lengths, set_languages
+    from hf_decentral.text.corpus import Corpus, open_corpus
+    from hf_decentral.text.encoding import encode, get_language_id, get_token_counts, set_languages
     from hf_decentral.text.metrics import bleu, meteor
     from hf_decentral.text.models import SIZES, average_checkpoints, load_model, transformer
     from hf_decentral.text.pairs import load_pairs
@@ -38,6 +38,8 @@ __all__ = [
     "average_checkpoints",
     "bleu",
     "encode",
+    "get_language_id",
+    "get_token_counts",
     "language_id",
     "lengths",
     "load_model",
@@ -45,6 +47,7 @@ __all__ = [
     "load_text",
     "load_vocabulary",
     "meteor",
+    "open_corpus",
     "resolve",
     "set_languages",
     "transformer",
@@ -52,8 +55,8 @@ __all__ = [
 
 _EXPORTS = {
     "batches": "ContextBatches StreamBatches TokenBatches",
-    "corpus": "Corpus resolve",
-    "encoding": "encode language_id lengths set_languages",
+    "corpus": "Corpus open_corpus resolve",
+    "encoding": "encode get_language_id get_token_counts language_id lengths set_languages",
     "metrics": "bleu meteor",
     "models": "SIZES average_checkpoints load_model transformer",
     "pairs": "load_pairs",

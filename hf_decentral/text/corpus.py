@@ -20,7 +20,7 @@ from hf_decentral.text import decoding, folders, hub, readers
 from hf_decentral.text.columns import ColumnSelection, get_cell_text
 from hf_decentral.text.hub import ALIASES, load_splits
 
-__all__ = ["ALIASES", "Corpus", "load_splits", "make_empty_dataset_error", "read_documents", "resolve"]
+__all__ = ["ALIASES", "Corpus", "load_splits", "make_empty_dataset_error", "open_corpus", "read_documents"]
 
 TINY = Path(__file__).parent / "tiny" / "text.txt"
 # Beside files like these, CSV and JSON files are usually metadata, and are not read.
@@ -75,7 +75,7 @@ class Corpus:
         return 0 if self.held_out is not None else max(2, round(1 / fraction))
 
 
-def resolve(dataset: str | None, text_column: str = "text", *, streaming: bool = False) -> Corpus:
+def open_corpus(dataset: str | None, text_column: str = "text", *, streaming: bool = False) -> Corpus:
     """Return the `Corpus` for a dataset's name or path.
 
     Args:

@@ -1,4 +1,4 @@
-"""BLEU as an `evaluate` metric: ``evaluate.load(hf_decentral.text.metrics.get_metric_script_path("bleu"))``."""
+"""BLEU as an `evaluate` metric: ``evaluate.load(metrics.get_metric_script_path("bleu"))``."""
 
 from __future__ import annotations
 

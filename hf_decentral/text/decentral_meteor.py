@@ -1,4 +1,4 @@
-"""METEOR as an `evaluate` metric: ``evaluate.load(hf_decentral.text.metrics.get_metric_script_path("meteor"))``."""
+"""METEOR as an `evaluate` metric: ``evaluate.load(metrics.get_metric_script_path("meteor"))``."""
 
 from __future__ import annotations
 

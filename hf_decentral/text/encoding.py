@@ -37,7 +37,7 @@ def set_languages(tokenizer: Any, source_lang: str, target_lang: str) -> None:
         tokenizer.tgt_lang = _resolve_language_code(tokenizer, target_lang)
 
 
-def language_id(tokenizer: Any, language: str) -> int | None:
+def get_language_id(tokenizer: Any, language: str) -> int | None:
     """Return the token id that starts a sentence in ``language``, or None if the tokenizer has no languages.
 
     It is the ``forced_bos_token_id`` of a generation, or mBART's ``decoder_start_token_id``.
@@ -122,7 +122,7 @@ def encode(
     return encoded.remove_columns("cut")
 
 
-def lengths(encoded: Any) -> npt.NDArray[np.int64]:
+def get_token_counts(encoded: Any) -> npt.NDArray[np.int64]:
     """Return the source and target token counts ``[N, 2]`` of an encoded dataset, eos included."""
     import pyarrow.compute as compute  # type: ignore[import-untyped]
 

@@ -64,8 +64,8 @@ def load_pairs(
     """Load sentence pairs from files or a dataset; with neither, load the sample bundled with the package.
 
     Training rows with a blank source or target are dropped and counted in the log. Other splits keep them,
-    since an empty reference is scored too. Rows whose source equals the target are kept. Text is normalized
-    by `normalize_to_one_line`, and a file with NUL bytes is rejected. The result is stored in the cache of `datasets`.
+    since an empty reference is scored too. Rows whose source equals the target are kept. Each text is put on
+    one line, and a file with NUL bytes is rejected. The result is stored in the cache of `datasets`.
 
     Args:
         source_lang, target_lang: languages to translate from and to, for example ``en`` and ``de``; the code

@@ -15,9 +15,9 @@ from hf_decentral.text.batches import (
     make_validation_batches,
     read_validation_tokens,
 )
-from hf_decentral.text.corpus import Corpus, resolve
+from hf_decentral.text.corpus import Corpus, open_corpus
 
-__all__ = ["TextData", "load_text", "resolve"]
+__all__ = ["TextData", "load_text", "open_corpus"]
 
 
 @dataclass(frozen=True)
@@ -91,7 +91,7 @@ def load_text(
         raise out_of_range(
             "--validation_fraction", validation_fraction, "more than 0 and at most 0.5", "0.05 is usual"
         )
-    corpus = resolve(dataset, text_column, streaming=streaming)
+    corpus = open_corpus(dataset, text_column, streaming=streaming)
     loaded = tokenizers.load_tokenizer(tokenizer, corpus, validation_fraction, cache_dir)
     packed = (
         None

@@ -183,7 +183,7 @@ def _load_or_train_bpe(
 
 
 def _train_bpe(texts: Any, size: int, for_translation: bool) -> Any:
-    """Train a byte-level BPE tokenizer, for sentence pairs if ``for_translation`` is set, else for documents."""
+    """Train a byte-level BPE tokenizer: for sentence pairs if ``for_translation``, else for documents."""
     import tokenizers
     import transformers
 

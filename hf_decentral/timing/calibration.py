@@ -26,19 +26,23 @@ class RawMeasurements:
     shapes: Shapes  # of the trained parameters
     about: dict[str, Any] = field(default_factory=dict)  # extra information for the cluster file
 
-    def build_cluster_description(self, steps: Sequence[StepTimeSummary], model: str = "") -> ClusterProfile:
+    def build_cluster_description(
+        self, step_summaries: Sequence[StepTimeSummary], model: str = ""
+    ) -> ClusterProfile:
         """Build the planner's cluster description from these measurements and each worker's step times.
 
         The encoding and decoding times are scaled to the size of the model whose steps were timed.
         """
-        scale = steps[0].parameter_bytes / self.steps[0].parameter_bytes
+        scale = step_summaries[0].parameter_bytes / self.steps[0].parameter_bytes
         costs = [own.scaled(scale) for own in self.costs]
         shapes = self.shapes if scale == 1 else ()
-        return describe_cluster(steps, self.probed, costs, model=model, about=self.about, shapes=shapes)
+        return describe_cluster(
+            step_summaries, self.probed, costs, model=model, about=self.about, shapes=shapes
+        )
 
 
 def measure_cluster(
-    steps: Sequence[StepTimeSummary],
+    step_summaries: Sequence[StepTimeSummary],
     shapes: Shapes,
     hosts: Sequence[int],
     device: torch.device,
@@ -55,7 +59,7 @@ def measure_cluster(
     """Measure the speed of the network links and of the compression codecs on every worker. Collective.
 
     Args:
-        steps: the step times of each worker.
+        step_summaries: the step times of each worker.
         shapes: the shapes of the trained parameters.
         hosts: the host of each worker.
         gather: returns a value from every worker.
@@ -71,7 +75,7 @@ def measure_cluster(
     probed = probe_links(
         hosts, largest_bytes=parameter_bytes, seconds=link_seconds, device=device, progress=progress
     )
-    barrier, dtype = partial(gather, None), steps[0].dtype
+    barrier, dtype = partial(gather, None), step_summaries[0].dtype
     timed_bytes = min(parameter_bytes, max_codec_bytes or parameter_bytes)
     costs = measure_codec_costs(timed_bytes, device, methods, codec_seconds, barrier, dtype)
     costs = costs.scaled(parameter_bytes / timed_bytes)
@@ -79,4 +83,4 @@ def measure_cluster(
         quantizers = measure_quantizer_costs(shapes, len(hosts), device, codec_seconds, barrier, dtype)
         costs = replace(costs, gradient_codings=quantizers)
     progress("codecs")
-    return RawMeasurements(steps, gather(costs), probed, shapes)
+    return RawMeasurements(step_summaries, gather(costs), probed, shapes)

@@ -11,7 +11,7 @@ import torch
 
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
-from hf_decentral.averaging.base import Local, State
+from hf_decentral.averaging.base import LocalStepInfo, State
 from hf_decentral.codecs.formats import FORMATS, GRADIENT_ONLY, PLAIN, QUANTIZED, get_gossip_format
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.engine.bucket import BucketTransfer, ParameterBuckets
@@ -25,7 +25,7 @@ from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.static import complete
 from hf_decentral.topology.traffic import count_mean_copies_sent
-from hf_decentral.transport import Memory, Pending, Send
+from hf_decentral.transport import InMemoryTransport, Pending, Send
 
 TOPOLOGIES = (
     "complete",
@@ -73,7 +73,7 @@ class TrialExchangeResult:
     remaining: float
 
 
-class _CodecDetectingTransport(Memory):
+class _CodecDetectingTransport(InMemoryTransport):
     """An in-memory transport that records whether any message was encoded."""
 
     saw_codec = False
@@ -85,7 +85,7 @@ class _CodecDetectingTransport(Memory):
 
 
 @lru_cache(maxsize=64)
-def measure_averaging_payload(name: str, dtype: torch.dtype = torch.float32) -> TrialExchangeResult:
+def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> TrialExchangeResult:
     """Try an averaging method once on two in-memory workers with random parameters.
 
     Return the bytes sent relative to the parameters' size, and the fraction of the workers' difference that
@@ -96,7 +96,7 @@ def measure_averaging_payload(name: str, dtype: torch.dtype = torch.float32) -> 
     """
     method = methods.build(name)
     topology, transport, state = complete(2), _CodecDetectingTransport(2), State()
-    state.local = Local(workers=(0, 1), loss=torch.ones(2))
+    state.local = LocalStepInfo(workers=(0, 1), loss=torch.ones(2))
     x = torch.zeros(2, _MATRIX_SIDE, _MATRIX_SIDE, dtype=dtype)
     bucket = ParameterBuckets([x], 2, inf)[0]
     if method.prepare is not None:
@@ -124,7 +124,7 @@ def get_parameter_dtype(profile: ClusterProfile) -> torch.dtype:
 def estimate_averaging_cost(profile: ClusterProfile, name: str) -> CompressionCost | None:
     """Return an averaging method's compression cost, or None if it sends raw parameters.
 
-    Without a measurement, the bytes are counted by :func:`measure_averaging_payload`. The seconds are scaled
+    Without a measurement, the bytes are counted by :func:`measure_payload`. The seconds are scaled
     from the optimizer step by the number of memory passes, since both are limited by memory bandwidth.
 
     Raises:
@@ -133,7 +133,7 @@ def estimate_averaging_cost(profile: ClusterProfile, name: str) -> CompressionCo
     known = profile.work.codings.get(name)
     if known is not None:
         return known
-    counted = measure_averaging_payload(name, get_parameter_dtype(profile))
+    counted = measure_payload(name, get_parameter_dtype(profile))
     if not counted.encoded and counted.share >= 1:
         return None
     one_pass = profile.work.local_seconds / STEP_PASSES
@@ -161,7 +161,7 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
 
 
 @dataclass(frozen=True)
-class CandidateConfig:
+class Candidate:
     """One configuration to compare: All-Reduce or a gossip topology, with an averaging method.
 
     Attributes:
@@ -185,7 +185,7 @@ def list_candidates(
     averagings: Sequence[str] | None = None,
     order: str = "awc",
     delay: int | None = None,
-) -> tuple[list[CandidateConfig], dict[str, str]]:
+) -> tuple[list[Candidate], dict[str, str]]:
     """List the configurations to compare: All-Reduce first, then each topology with each averaging.
 
     Args:
@@ -208,10 +208,10 @@ def list_candidates(
     tried = [name for name in asked if name not in GRADIENT_ONLY]
     for name in tried:
         methods.build(name)
-    chosen, left_out = [CandidateConfig(ALLREDUCE, PLAIN)], dict[str, str]()
+    chosen, left_out = [Candidate(ALLREDUCE, PLAIN)], dict[str, str]()
     if profile.workers == 1:
         return chosen, left_out
-    chosen += [CandidateConfig(ALLREDUCE, name) for name in _list_gradient_formats(profile) if name in asked]
+    chosen += [Candidate(ALLREDUCE, name) for name in _list_gradient_formats(profile) if name in asked]
     left_out |= _explain_unusable_formats(profile, names or (), averagings or ())
     for name, topology in _build_topologies(profile, names, left_out):
         for averaging in tried:
@@ -226,9 +226,7 @@ def list_candidates(
                 if names is not None or averagings is not None:
                     left_out[f"{name} + {averaging}"] = _format_error_in_one_line(error)
                 continue
-            chosen.append(
-                CandidateConfig(topology.name, averaging, topology, plan.order.value, plan.extra_delay)
-            )
+            chosen.append(Candidate(topology.name, averaging, topology, plan.order.value, plan.extra_delay))
     return chosen, left_out
 
 
@@ -237,11 +235,7 @@ def _list_gradient_formats(profile: ClusterProfile) -> list[str]:
     hosts.
     """
     unquantized = (name for name in FORMATS if name not in QUANTIZED)
-    hooks = [
-        name
-        for name in unquantized
-        if measure_averaging_payload(name, get_parameter_dtype(profile)).share < 1
-    ]
+    hooks = [name for name in unquantized if measure_payload(name, get_parameter_dtype(profile)).share < 1]
     return [*hooks, *QUANTIZED] if len(set(profile.hosts)) > 1 else hooks
 
 
@@ -315,7 +309,7 @@ def is_worth_compressing(topology: Topology, profile: ClusterProfile, averaging:
         return False
     if (
         averaging not in profile.work.codings
-        and not measure_averaging_payload(averaging, get_parameter_dtype(profile)).encoded
+        and not measure_payload(averaging, get_parameter_dtype(profile)).encoded
     ):
         return False
     cost = estimate_averaging_cost(profile, averaging)

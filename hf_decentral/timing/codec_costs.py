@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral import averaging
-from hf_decentral.averaging import Joined, State
+from hf_decentral.averaging import ResumeOnMainThread, State
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.quantizer import make_quantizer
 from hf_decentral.codecs.tiles import GradientChunk, choose_chunk_size, split_into_chunks
@@ -118,7 +118,7 @@ class _CodecMicrobenchmark:
         while isinstance(request, Send):
             self.payload = request.payload[0].nbytes / self._x[0].nbytes
             request = exchange.send(_simulate_neighbour_reply(request))
-        if isinstance(request, Joined):
+        if isinstance(request, ResumeOnMainThread):
             for _ in exchange:
                 continue
         return encoded - began, now() - encoded

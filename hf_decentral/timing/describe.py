@@ -118,7 +118,7 @@ def _fit_empirical_quantiles(times: Vector) -> tuple[float, ...]:
 
 
 def describe_cluster(
-    steps: Sequence[StepTimeSummary],
+    step_summaries: Sequence[StepTimeSummary],
     link_probe: LinkProbeResult,
     costs: Sequence[CodecCosts] = (),
     *,
@@ -131,17 +131,17 @@ def describe_cluster(
     It is deterministic, so all workers get the same result.
 
     Args:
-        steps: the step times of each worker, at least one step each.
+        step_summaries: the step times of each worker, at least one step each.
         link_probe: the measured links.
         costs: the codec costs of each worker; if omitted, averaging and encoding take no time.
         model: the name of the model.
         about: extra information to store in the cluster file.
         shapes: the shapes of the trained parameters.
     """
-    times = [own.compute_seconds for own in steps]
+    times = [own.compute_seconds for own in step_summaries]
     slow = find_slow_workers(times)
     normalized = [seconds / slow.get(worker, 1.0) for worker, own in enumerate(times) for seconds in own]
-    forward = estimate_forward_time_fraction(steps)
+    forward = estimate_forward_time_fraction(step_summaries)
     cluster = replace(
         link_probe.cluster,
         compute=fit_distribution(normalized),
@@ -152,17 +152,17 @@ def describe_cluster(
     uncertainty |= {name: line.spread / 2 for name, line in get_link_estimates(link_probe).items()}
     typical = _compute_median_codec_costs(costs) if costs else CodecCosts()
     work = ModelWorkload(
-        parameter_bytes=steps[0].parameter_bytes,
+        parameter_bytes=step_summaries[0].parameter_bytes,
         forward_share=forward,
-        local_seconds=median(median(own.local_seconds) for own in steps),
+        local_seconds=median(median(own.local_seconds) for own in step_summaries),
         combine_seconds=typical.combine_seconds,
-        pieces=group_gradients_by_ready_time(steps[0].ready, forward),
+        pieces=group_gradients_by_ready_time(step_summaries[0].ready, forward),
         codings=typical.codings,
         gradient_codings=typical.gradient_codings,
         shapes=shapes,
     )
-    metadata = {**_collect_measurement_metadata(link_probe, steps), **(about or {})}
-    return ClusterProfile(len(steps), cluster, work, model, uncertainty, metadata)
+    metadata = {**_collect_measurement_metadata(link_probe, step_summaries), **(about or {})}
+    return ClusterProfile(len(step_summaries), cluster, work, model, uncertainty, metadata)
 
 
 def get_link_estimates(link_probe: LinkProbeResult) -> dict[str, LinkEstimate]:
@@ -227,16 +227,16 @@ def estimate_compute_time_uncertainty(times: Sequence[Sequence[float]]) -> float
     return _compute_interquartile_range(blocks) / 2
 
 
-def estimate_forward_time_fraction(steps: Sequence[StepTimeSummary]) -> float:
+def estimate_forward_time_fraction(step_summaries: Sequence[StepTimeSummary]) -> float:
     """Return the forward pass's fraction of a step's compute time.
 
     If no worker timed the forward pass, assume a third, capped at the point where the first gradient was
     ready.
     """
-    known = [own.forward_share for own in steps if own.forward_share is not None]
+    known = [own.forward_share for own in step_summaries if own.forward_share is not None]
     if known:
         return min(0.99, median(known))
-    return min([ModelWorkload.forward_share, *(time for time, _ in steps[0].ready)])
+    return min([ModelWorkload.forward_share, *(time for time, _ in step_summaries[0].ready)])
 
 
 def group_gradients_by_ready_time(
@@ -294,7 +294,7 @@ def _compute_median_compression_costs(
 
 
 def _collect_measurement_metadata(
-    link_probe: LinkProbeResult, steps: Sequence[StepTimeSummary]
+    link_probe: LinkProbeResult, step_summaries: Sequence[StepTimeSummary]
 ) -> dict[str, Any]:
     tables = {
         name: [asdict(row) for row in line.rows] for name, line in get_link_estimates(link_probe).items()
@@ -303,9 +303,9 @@ def _collect_measurement_metadata(
         tables["all-reduce"] = [asdict(row) for row in link_probe.reduced]
     return {
         "backend": link_probe.backend,
-        "dtype": str(steps[0].dtype).removeprefix("torch."),
-        "steps": [len(own.compute_seconds) for own in steps],
-        "mean_compute_seconds": [mean(own.compute_seconds) for own in steps],
+        "dtype": str(step_summaries[0].dtype).removeprefix("torch."),
+        "steps": [len(own.compute_seconds) for own in step_summaries],
+        "mean_compute_seconds": [mean(own.compute_seconds) for own in step_summaries],
         "messages": tables,
         "host_bits_per_second": {
             name: list(line.rates) for name, line in get_link_estimates(link_probe).items()

@@ -53,8 +53,8 @@ class CollectiveCosts(NamedTuple):
     per_byte: Vector  # seconds for each byte of the parameters, `[G, 2]`
 
     def estimate_seconds(self, num_bytes: float) -> Vector:
-        """Return the seconds that each collective takes for ``num_bytes`` bytes, by the faster of the ring and
-        tree algorithms.
+        """Return the seconds that each collective takes for ``num_bytes`` bytes, by the faster of the ring
+        and tree algorithms.
         """
         fastest: Vector = (self.latency + num_bytes * self.per_byte).min(axis=1)
         return fastest
@@ -83,8 +83,8 @@ class RoundCosts:
         """Return the time at which each worker has received all its messages of this round, ``[W]`` in
         seconds.
 
-        ``ready_times`` holds the time at which each worker can start communicating. The result is minus infinity
-        for a worker that receives no message.
+        ``ready_times`` holds the time at which each worker can start communicating. The result is minus
+        infinity for a worker that receives no message.
         """
         arrived = np.full_like(ready_times, -np.inf)
         m, g = self.messages, self.groups

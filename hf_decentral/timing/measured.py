@@ -287,7 +287,7 @@ def read_cluster_file(path: Path) -> ClusterProfile:
 
 
 def deserialize_cluster(content: Any, path: str) -> ClusterProfile:
-    """Build a :class:`ClusterProfile` from the parsed JSON of a cluster file; ``path`` is only for messages."""
+    """Build a :class:`ClusterProfile` from a cluster file's parsed JSON; ``path`` is only for messages."""
     if not isinstance(content, dict) or content.get("version") != VERSION:
         raise _make_invalid_cluster_file_error(path, f"it has no version {VERSION}")
     try:
@@ -332,8 +332,8 @@ RENAMED_KEYS = {
 def _build_cluster_from_json(
     workers: int, cluster: dict[str, Any], work: dict[str, Any], **others: Any
 ) -> ClusterProfile:
-    """Build a :class:`ClusterProfile` from the sections of a parsed cluster file, translating the keys of older
-    files.
+    """Build a :class:`ClusterProfile` from the sections of a parsed cluster file, translating the keys of
+    older files.
     """
     cluster, work = (
         {RENAMED_KEYS.get(name, name): value for name, value in fields.items()} for fields in (cluster, work)

@@ -23,7 +23,7 @@ from hf_decentral.timing.assumed import (
     count_workers_per_host,
     resize_cluster,
 )
-from hf_decentral.timing.candidates import CandidateConfig, list_candidates
+from hf_decentral.timing.candidates import Candidate, list_candidates
 from hf_decentral.timing.measured import ClusterProfile
 from hf_decentral.timing.predict import (
     Prediction,
@@ -221,7 +221,7 @@ _BoundsLookup = Callable[[int], list[float]]
 
 
 def _make_step_time_range_estimator(
-    profile: ClusterProfile, candidates: Sequence[CandidateConfig]
+    profile: ClusterProfile, candidates: Sequence[Candidate]
 ) -> _BoundsLookup:
     """Return a cached function that maps a candidate's index to its step times under measurement error.
 
@@ -372,7 +372,7 @@ def predict_scaling(
         grown = resize_cluster(profile, hosts, sizes[0])
         compared, _ = list_candidates(grown, topologies or SCALING_TOPOLOGIES, averagings or (PLAIN,))
         if topologies is averagings is None and hosts > 1:
-            compared[1:1] = [CandidateConfig(ALLREDUCE, name) for name in _SCALING_FORMATS]
+            compared[1:1] = [Candidate(ALLREDUCE, name) for name in _SCALING_FORMATS]
         for candidate in compared if grown.workers > 1 else ():
             step = predict_step_time(grown, candidate)
             points.append(

@@ -16,11 +16,11 @@ from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.engine.bucket import MAX_BUCKETS
 from hf_decentral.timing.assumed import count_workers_per_host
 from hf_decentral.timing.candidates import (
-    CandidateConfig,
+    Candidate,
     estimate_averaging_cost,
     estimate_quantizer_cost,
     get_parameter_dtype,
-    measure_averaging_payload,
+    measure_payload,
 )
 from hf_decentral.timing.codec_costs import BUCKET_BYTES
 from hf_decentral.timing.iteration import (
@@ -97,7 +97,7 @@ class Prediction(StepTimeBreakdown):
 
 def predict_candidates(
     profile: ClusterProfile,
-    candidates: Sequence[CandidateConfig],
+    candidates: Sequence[Candidate],
     *,
     interval: bool = True,
     steps: int | None = None,
@@ -146,24 +146,20 @@ def predict_candidates(
     return rows
 
 
-def _assess_mixing_rate(profile: ClusterProfile, candidate: CandidateConfig) -> tuple[MixingRate, str]:
+def _assess_mixing_rate(profile: ClusterProfile, candidate: Candidate) -> tuple[MixingRate, str]:
     """Return how fast a configuration brings the workers' parameters together, and a warning if that is too
     slow.
     """
     if candidate.rounds is None:  # All-Reduce keeps the workers identical
         return MixingRate(0, 1.0), ""
     plain = candidate.averaging == PLAIN
-    left = (
-        0.0
-        if plain
-        else measure_averaging_payload(candidate.averaging, get_parameter_dtype(profile)).remaining
-    )
+    left = 0.0 if plain else measure_payload(candidate.averaging, get_parameter_dtype(profile)).remaining
     return compute_mixing_rate(candidate.rounds, profile.hosts), explain_poor_mixing(
         candidate.rounds, profile.hosts, left
     )
 
 
-def predict_step_time(profile: ClusterProfile, candidate: CandidateConfig) -> float:
+def predict_step_time(profile: ClusterProfile, candidate: Candidate) -> float:
     """Return a candidate's predicted step time in seconds."""
     return simulate_step_time(
         _scale_to_sent_bytes(profile, candidate),
@@ -195,7 +191,7 @@ def _choose_steps_to_simulate(profile: ClusterProfile) -> int:
     return next((steps for workers, steps in _STEPS_BY_WORKERS if profile.workers <= workers), _MIN_STEPS)
 
 
-def build_sync_method(profile: ClusterProfile, candidate: CandidateConfig) -> SyncMethodSpec:
+def build_sync_method(profile: ClusterProfile, candidate: Candidate) -> SyncMethodSpec:
     """Convert a candidate configuration into the step simulator's input: topology, compression cost and
     bucket size.
     """
@@ -238,7 +234,7 @@ def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:
     return methods[usual > _MIN_BUCKET_GAIN * small]
 
 
-def _scale_to_sent_bytes(profile: ClusterProfile, candidate: CandidateConfig) -> ClusterProfile:
+def _scale_to_sent_bytes(profile: ClusterProfile, candidate: Candidate) -> ClusterProfile:
     """Return the cluster description with the model's size replaced by the bytes that a configuration sends.
 
     Some methods send more than the model's size, because they send extra vectors or use a wider dtype.
@@ -250,7 +246,7 @@ def _scale_to_sent_bytes(profile: ClusterProfile, candidate: CandidateConfig) ->
             else get_upcast_traffic_factor(candidate.rounds, get_parameter_dtype(profile))
         )
     elif candidate.rounds is not None and estimate_averaging_cost(profile, candidate.averaging) is None:
-        share = measure_averaging_payload(candidate.averaging, get_parameter_dtype(profile)).share
+        share = measure_payload(candidate.averaging, get_parameter_dtype(profile)).share
     else:
         return profile
     work = profile.work

@@ -49,8 +49,8 @@ def get_step_ratio(topology: str, averaging: str, step_ratios: Mapping[str, floa
     Args:
         topology: the topology's name, or ``"allreduce"``.
         averaging: the averaging method.
-        step_ratios: the user's validated ratios, which override :data:`STEP_RATIOS`. In both, the most specific
-            name wins: ``"aer+int4"``, ``"aer"``, ``"gossip+int4"``, ``"gossip"``.
+        step_ratios: the user's validated ratios, which override :data:`STEP_RATIOS`. In both, the most
+            specific name wins: ``"aer+int4"``, ``"aer"``, ``"gossip+int4"``, ``"gossip"``.
     """
     if (topology, averaging) == (ALLREDUCE, PLAIN):
         return 1.0

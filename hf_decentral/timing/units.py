@@ -122,7 +122,9 @@ def parse_parameter_count(flag: str, text: str) -> float:
 
 
 def check_range(flag: str, value: float, minimum: float, maximum: float, unit: str, question: str) -> float:
-    """Return ``value`` if it is between ``minimum`` and ``maximum``; otherwise raise a :class:`SettingsError`."""
+    """Return ``value`` if it is between ``minimum`` and ``maximum``; otherwise raise a
+    :class:`SettingsError`.
+    """
     if not minimum <= value <= maximum:  # also refuses NaN
         raise out_of_range(flag, value, f"{minimum:g} to {maximum:,.6g} {unit}".rstrip(), question)
     return value

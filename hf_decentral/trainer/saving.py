@@ -79,8 +79,8 @@ def collect_worker_state(
     """Return this worker's trainable weights and its optimizer, scheduler and scaler state, for saving.
 
     Frozen weights are left out to keep the file small: the saved model or an adapter's base model has them.
-    The exceptions are the tensors in ``local_tensors``: frozen ones that differ between workers, such as an EMA
-    teacher's.
+    The exceptions are the tensors in ``local_tensors``: frozen ones that differ between workers, such as an
+    EMA teacher's.
     """
     scaler = plugin.accelerator.scaler
     state = snapshot.get_replica_state(plugin.accelerator)

@@ -1,8 +1,9 @@
 """Run reductions that are written as generators of collectives: on process groups, or in one process.
 
-A reduction yields an :class:`CollectiveRequest` and is sent what arrived, so it reads from top to bottom although many
-are in flight. The code between two exchanges is a stage, and each stage has a lane: a thread for CPU tensors,
-a stream for CUDA tensors. While one chunk is in flight, the next is encoded and the one before is decoded.
+A reduction yields an :class:`CollectiveRequest` and is sent what arrived, so it reads from top to bottom
+although many are in flight. The code between two exchanges is a stage, and each stage has a lane: a thread
+for CPU tensors, a stream for CUDA tensors. While one chunk is in flight, the next is encoded and the one
+before is decoded.
 """
 
 from __future__ import annotations
@@ -157,19 +158,20 @@ class CollectivePipeline:
                     received, sent = (like.new_zeros(group.size()) for _ in range(2))
                     dist.all_to_all_single(received, sent, group=group)
 
-    def submit(self, steps: Steps, like: Tensor) -> None:
+    def submit(self, collectives: Steps, like: Tensor) -> None:
         """Start averaging one gradient chunk in the background; all workers must submit in the same order.
 
-        ``steps`` is a generator that yields the collectives to run, on tensors on the device of ``like``.
+        ``collectives`` is a generator that yields the collectives to run, on tensors on the device of
+        ``like``.
         """
         previous: Callable[..., _PendingCollective | None] | None = None
         for lane, thread in enumerate(self._threads):
-            stage = partial(self._advance_reduction, steps, previous)
+            stage = partial(self._advance_reduction, collectives, previous)
             previous = done = run_on_side_stream(stage, lane) if like.is_cuda else thread.submit(stage)
         if like.is_cuda:
             self._pending.append(partial(self._waiter.time_stream_wait, done))
         else:
-            self._pending.append(partial(self._waiter.join, done, self._peers))
+            self._pending.append(partial(self._waiter.wait_for_job, done, self._peers))
 
     def wait(self) -> None:
         """Wait for all reductions; with CUDA tensors only the current stream waits.
@@ -210,7 +212,7 @@ class CollectivePipeline:
 
     @torch.no_grad()
     def _advance_reduction(
-        self, steps: Steps, previous: Callable[[], _PendingCollective | None] | None
+        self, collectives: Steps, previous: Callable[[], _PendingCollective | None] | None
     ) -> _PendingCollective | None:
         """Advance a reduction's generator by one collective: wait for the previous one, pass its result in,
         and start the one that is yielded next. Return None when the generator ends.
@@ -220,7 +222,7 @@ class CollectivePipeline:
         try:
             flight = previous() if previous else None
             return self._start_collective(
-                steps.send(self._wait_for_collective(flight)) if flight else next(steps)
+                collectives.send(self._wait_for_collective(flight)) if flight else next(collectives)
             )
         except StopIteration:
             return None

@@ -123,7 +123,7 @@ class DeadlineWaiter:
                 else:
                     work.wait()
 
-    def join(self, result: Callable[..., T], others: tuple[int, ...]) -> T:
+    def wait_for_job(self, result: Callable[..., T], others: tuple[int, ...]) -> T:
         """Wait for a background job and return its result.
 
         The job's own communication times out by itself, so this wait has no timeout unless

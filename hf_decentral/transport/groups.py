@@ -34,8 +34,8 @@ _owned: list[tuple[ref[Any], list[ref[Any]]]] = []  # owners and their groups, i
 
 @dataclass(frozen=True)
 class TransportGroups:
-    """The process groups on which the multi-process transport (:class:`Processes`) communicates. Releasing
-    the transport destroys all but ``shared``.
+    """The process groups on which the multi-process transport (:class:`ProcessTransport`) communicates.
+    Releasing the transport destroys all but ``shared``.
 
     To save GPU memory, only ``rounds`` gets an NCCL communicator. The others use gloo if it can connect.
 
@@ -127,8 +127,8 @@ def _find_gloo_connection_error() -> str:
 
 
 def track_groups(create_groups: Callable[[], T], owner: object = None) -> T:
-    """Call ``create_groups`` and return its result, recording the process groups that it creates so that they can be
-    destroyed once ``owner`` (by default the result) is garbage collected. Collective.
+    """Call ``create_groups`` and return its result, recording the process groups that it creates so that they
+    can be destroyed once ``owner`` (by default the result) is garbage collected. Collective.
     """
     before = set(dist.distributed_c10d._world.pg_map)
     result = create_groups()

@@ -19,7 +19,7 @@ from hf_decentral.transport.exchange import Pending
 from hf_decentral.transport.wire import Send, T
 
 
-class Memory:
+class InMemoryTransport:
     """A transport for workers that all live in this process, as in the simulator; a payload has one row per
     worker.
     """

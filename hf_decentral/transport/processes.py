@@ -110,7 +110,7 @@ def find_hosts(transport: Transport) -> tuple[int, ...] | None:
     return assign_host_numbers(transport.gather(transport.gather_shards(get_hostname_and_node_rank())[0]))
 
 
-class Processes:
+class ProcessTransport:
     """The transport for workers that a launcher has started as separate processes.
 
     It has its own process groups, so that its messages cannot be confused with the user's collectives, and
@@ -349,7 +349,7 @@ class Processes:
         """
         if self._nccl and (like is None or like.is_cuda):
             return partial(self._run_and_time_stream_wait, run_on_side_stream(work))
-        return partial(self._waiter.join, self._background.submit(work), self._list_other_workers())
+        return partial(self._waiter.wait_for_job, self._background.submit(work), self._list_other_workers())
 
     def average_(self, tensor: Tensor) -> Tensor:
         """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
@@ -456,13 +456,13 @@ class Processes:
         return tuple(j for j in range(self.workers) if j != self.local[0])
 
 
-def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Processes:
+def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> ProcessTransport:
     """Open a torch.distributed transport, and destroy the unused process groups of earlier training runs in
     this process. Collective.
 
     The process group for gossip messages is created later, by the transport's ``prepare(topology)``.
     """
-    transport = track_groups(partial(Processes, comm_timeout, mesh, rounds=False))
+    transport = track_groups(partial(ProcessTransport, comm_timeout, mesh, rounds=False))
     destroy_unused_groups(partial(gather_processes, transport))
     return transport
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, silu
 
 from hf_decentral import decentralize
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 WORKERS, WIDTH, BATCH, RADIUS = 4, 32, 128, 3.0
 
@@ -45,7 +45,7 @@ def train(steps: int = 600) -> tuple[Networks, Networks]:
     local = torch.optim.Adam(experts.parameters(), lr=0.01)
     # SGD: each worker sees a single label, which would bias Adam's separate moments.
     shared = torch.optim.SGD(router.parameters(), lr=0.05, momentum=0.9)
-    decentralize(shared, "complete", order="atc", transport=Memory(WORKERS))
+    decentralize(shared, "complete", order="atc", transport=InMemoryTransport(WORKERS))
     clusters = torch.arange(WORKERS)[:, None].expand(-1, BATCH)
     for _ in range(steps):
         angle = (clusters + torch.rand(WORKERS, BATCH)) * math.tau / WORKERS

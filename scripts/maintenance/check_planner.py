@@ -189,7 +189,7 @@ def report_results(clusters: dict[str, ClusterResult], path: Path) -> None:
         for each in sorted(checked.variants, key=lambda each: each.measured):
             spread = f"{each.low * 1e3:.0f} to {each.high * 1e3:.0f}"
             times = f"{each.predicted * 1e3:.0f}", f"{each.measured * 1e3:.0f}"
-            name = f"{each.variant} (auto)" if each.variant == checked.has_auto_topology else each.variant
+            name = f"{each.variant} (auto)" if each.variant == checked.auto else each.variant
             table.add_row(cluster, name, *times, spread, f"{each.error:+.1%}")
         table.add_section()
     Console(width=124).print(table)
@@ -210,7 +210,7 @@ def report_results(clusters: dict[str, ClusterResult], path: Path) -> None:
             )
     rows = {
         cluster: {
-            "auto": checked.has_auto_topology,
+            "auto": checked.auto,
             "variants": [each._asdict() for each in checked.variants],
         }
         for cluster, checked in clusters.items()

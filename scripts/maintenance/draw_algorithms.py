@@ -26,7 +26,7 @@ from tqdm import tqdm
 
 from hf_decentral.errors import DataError
 from hf_decentral.optimizers import algorithms
-from hf_decentral.simulator import Problem, Run, problems, simulate
+from hf_decentral.simulator import Problem, SimulationResult, problems, simulate
 
 WORKERS, TOPOLOGY, SKEW, SEED = 16, "ring", 0.1, 0
 DASHES = ("-", "--", "-.", ":")  # curves that lie upon each other stay visible
@@ -83,11 +83,11 @@ def problem(name: str | None) -> Problem:
         return problems.build("logistic", seed=SEED)
 
 
-def runner(chosen: Problem, steps: int) -> Callable[[Line], Run]:
+def runner(chosen: Problem, steps: int) -> Callable[[Line], SimulationResult]:
     """Simulates a line, each once."""
 
     @cache
-    def run(line: Line) -> Run:
+    def run(line: Line) -> SimulationResult:
         with tqdm(total=steps, desc=f"{line.algorithm}, {line.topology}", leave=False) as bar:
             return simulate(
                 chosen,
@@ -105,7 +105,7 @@ def runner(chosen: Problem, steps: int) -> Callable[[Line], Run]:
     return run
 
 
-def draw(runs: Mapping[str, Run], path: Path) -> None:
+def draw(runs: Mapping[str, SimulationResult], path: Path) -> None:
     """Write one picture of two panels."""
     figure = Figure(figsize=(8, 3.1), dpi=80, layout="constrained")
     canvas = FigureCanvasAgg(figure)

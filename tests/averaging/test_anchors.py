@@ -11,7 +11,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hf_decentral import averaging, decentralize, gossip
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import order_of
 from tests.processes import run
 
@@ -24,7 +24,9 @@ class Training:
         self.x = self.model[0]
         self.optimizer = torch.optim.SGD([self.x], lr=1e-4)
         how = {"order": order_of(method), "averaging": method, "delay": delay, "model": self.model}
-        decentralize(self.optimizer, topology, transport=Memory(3) if rank is None else None, **how)
+        decentralize(
+            self.optimizer, topology, transport=InMemoryTransport(3) if rank is None else None, **how
+        )
 
     def steps(self, count):
         for _ in range(count):
@@ -89,7 +91,7 @@ def test_the_host_reads_nothing_before_a_round_lands(method):
     training.steps(1)
     with Reads():
         gossip(training.optimizer).after_step()
-        gossip(training.optimizer).finish()
+        gossip(training.optimizer).finish_exchange()
     assert gossip(training.optimizer).sent_bytes and reads and not any(reads)
 
 
@@ -127,7 +129,7 @@ ANCHORS = """
 import random, torch
 from hf_decentral import averaging, topology
 from hf_decentral.engine.bucket import BucketTransfer
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 draw = random.Random(0)
 for name in ("diloco(int4)", "diloco(bf16)", "sparseloco(0.5, 0.7)"):
@@ -136,7 +138,7 @@ for name in ("diloco(int4)", "diloco(bf16)", "sparseloco(0.5, 0.7)"):
     for step in range(4):
         x += torch.tensor([draw.random() for _ in range(192)]).view(3, 64)
         exchange = method(x, topology.build("complete", 3)(0), state)
-        BucketTransfer(exchange, x, Memory(3), step, 0, True).result()
+        BucketTransfer(exchange, x, InMemoryTransport(3), step, 0, True).result()
     print(name, hash(tuple(state["anchor"][0].tolist())))
 """
 

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.averaging import names
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import order_of
 
 WORKERS, STEPS = 4, 6
@@ -43,14 +43,19 @@ def trained(method: str, megabytes: float) -> tuple[list[Tensor], int]:
     optimizer = torch.optim.SGD(params, lr=0.02)
     order = order_of(method)
     decentralize(
-        optimizer, "complete", order=order, averaging=method, transport=Memory(WORKERS), bucket_mb=megabytes
+        optimizer,
+        "complete",
+        order=order,
+        averaging=method,
+        transport=InMemoryTransport(WORKERS),
+        bucket_mb=megabytes,
     )
     for _ in range(STEPS):
         for k, (p, target) in enumerate(zip(params, targets, strict=True)):
             p.grad = 10.0**-k * (p.detach() - target)  # layers differ in the size of their gradients
         gossip(optimizer).loss = torch.arange(WORKERS)
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return [p.detach() for p in params], len(gossip(optimizer).buckets())
 
 

@@ -24,7 +24,7 @@ from hf_decentral.engine.bucket import BucketTransfer
 from hf_decentral.errors import ParameterError, SettingsError
 from hf_decentral.topology import Topology
 from hf_decentral.topology import build as build_topology
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 WORKERS, SIZE = 6, 12
 Array = np.ndarray
@@ -75,7 +75,7 @@ class Run:
         self.rounds = build_topology(topology, WORKERS) if isinstance(topology, str) else topology
         self.state = State()
         self.state.local.workers = tuple(range(self.rounds.workers))  # as the engine tells them
-        self.wire = Memory(self.rounds.workers)
+        self.wire = InMemoryTransport(self.rounds.workers)
         self._layout = layout
         self._step = 0
 
@@ -346,7 +346,7 @@ def test_scalecom_refuses_unsupported_settings(how: dict[str, str], told: str) -
     p = torch.nn.Parameter(torch.ones(WORKERS, 3))
     how = {"topology": "complete", "order": "atc", "averaging": "scalecom"} | how
     with pytest.raises(SettingsError, match=told):
-        decentralize(torch.optim.SGD([p], lr=0.1), transport=Memory(WORKERS), **how)
+        decentralize(torch.optim.SGD([p], lr=0.1), transport=InMemoryTransport(WORKERS), **how)
 
 
 # PowerGossip
@@ -482,7 +482,7 @@ def test_powergossip_in_half_precision_is_computed_in_single() -> None:
     assert state[f"directions {ring(0).key}"].dtype == torch.float32
     before = (x[1] - x[0]).float().norm()
     for step in range(40):
-        BucketTransfer(method(x, ring(0), state), x, Memory(2), step, 0, True).result()
+        BucketTransfer(method(x, ring(0), state), x, InMemoryTransport(2), step, 0, True).result()
     assert (x[1] - x[0]).float().norm() < 0.02 * before
 
 
@@ -498,7 +498,9 @@ def test_powergossip_in_half_precision_is_computed_in_single() -> None:
 def test_powergossip_refuses_unsupported_settings(topology: str, averaging: str, told: str) -> None:
     p = torch.nn.Parameter(torch.ones(WORKERS, 3))
     with pytest.raises(SettingsError, match=told):
-        decentralize(torch.optim.SGD([p], lr=0.1), topology, averaging=averaging, transport=Memory(WORKERS))
+        decentralize(
+            torch.optim.SGD([p], lr=0.1), topology, averaging=averaging, transport=InMemoryTransport(WORKERS)
+        )
 
 
 # What is refused of codecs

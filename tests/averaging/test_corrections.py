@@ -18,7 +18,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology
 from hf_decentral.topology import build as build_topology
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 WORKERS, SIZE, STEPS, RATE, BETA = 6, 5, 25, 0.05, 0.9
 STATIC = ("lazy(ring)", "complete")
@@ -64,7 +64,7 @@ class Training:
             topology,
             order=order,
             averaging=method,
-            transport=Memory(WORKERS),
+            transport=InMemoryTransport(WORKERS),
             bucket_mb=1e-6,
         )
         self.done = 0
@@ -174,7 +174,7 @@ def test_a_rate_for_each_group() -> None:
         params = [torch.nn.Parameter(torch.from_numpy(begin()[:, part])) for part in (slice(2), slice(2, 5))]
         groups = [{"params": params[:1], "lr": 0.05}, {"params": params[1:], "lr": 0.02}]
         optimizer = torch.optim.SGD(groups)
-        decentralize(optimizer, "ring", order="atc", averaging=method, transport=Memory(WORKERS))
+        decentralize(optimizer, "ring", order="atc", averaging=method, transport=InMemoryTransport(WORKERS))
         for _ in range(STEPS):
             x = np.concatenate([p.detach().numpy() for p in params], 1)
             for p, g in zip(params, np.split(gradient(x), [2], axis=1), strict=True):
@@ -297,7 +297,7 @@ def test_a_rate_of_zero_adds_nothing_to_quasi_global_moments() -> None:
 def test_one_worker_has_the_momentum_too(method: str, topology: str) -> None:
     p = torch.nn.Parameter(torch.from_numpy(START.copy()))
     optimizer = torch.optim.SGD([p], lr=RATE)
-    decentralize(optimizer, topology, order="atc", averaging=method, transport=Memory(1))
+    decentralize(optimizer, topology, order="atc", averaging=method, transport=InMemoryTransport(1))
     x, m = START.copy(), np.zeros(SIZE)
     for _ in range(STEPS):
         p.grad = torch.from_numpy((H * (p.detach().numpy() - A))[0].copy())
@@ -390,7 +390,7 @@ def test_a_gradient_taken_at_the_average_is_not_corrected() -> None:
     for t in range(STEPS):
         flushed = t % 3 == 2
         if flushed:
-            gossip(training.optimizer).combine()
+            gossip(training.optimizer).combine_weights()
             x = m @ x
             same(training.x, x)
         training.step(RATE)
@@ -564,7 +564,9 @@ def made(
     **how: object,
 ) -> None:
     p = torch.nn.Parameter(torch.ones(WORKERS, 3, dtype=dtype))
-    decentralize(kind([p]), topology, order=order, averaging=method, transport=Memory(WORKERS), **how)  # type: ignore[arg-type]
+    decentralize(
+        kind([p]), topology, order=order, averaging=method, transport=InMemoryTransport(WORKERS), **how
+    )  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -638,7 +640,7 @@ def test_quasi_global_adam_of_half_precision_goes_the_same_way() -> None:
     for dtype in (torch.bfloat16, torch.float64):
         p = torch.nn.Parameter(torch.ones(4, 33, dtype=dtype))
         optimizer = torch.optim.SGD([p], lr=0.01)
-        decentralize(optimizer, "complete", order="atc", averaging="qg_dadam", transport=Memory(4))
+        decentralize(optimizer, "complete", order="atc", averaging="qg_dadam", transport=InMemoryTransport(4))
         for _ in range(30):
             p.grad = p.detach() - torch.arange(4).view(4, 1).to(dtype)
             optimizer.step()
@@ -652,7 +654,7 @@ def test_half_precision_parameters_may_be_corrected(method: str) -> None:
     order = "awc" if method == "dc_s3gd" else "atc"
     p = torch.nn.Parameter(torch.ones(4, 33, dtype=torch.bfloat16))
     optimizer = torch.optim.SGD([p], lr=0.125)
-    decentralize(optimizer, "complete", order=order, averaging=method, transport=Memory(4))
+    decentralize(optimizer, "complete", order=order, averaging=method, transport=InMemoryTransport(4))
     gossip(optimizer).loss = torch.arange(4)
     target = torch.arange(4).view(4, 1).to(torch.bfloat16)
     for _ in range(60):

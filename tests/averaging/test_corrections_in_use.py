@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import gradient, parameters
 from tests.processes import run
 
@@ -81,7 +81,9 @@ def test_four_processes_equal_the_simulator() -> None:
     there = run(WORKERS, one_worker)
     for k, (method, topology, momentum) in enumerate(CASES):
         params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters(torch.float64)]
-        optimizer = made(params, method, topology, momentum, bucket_mb=TINY, transport=Memory(WORKERS))
+        optimizer = made(
+            params, method, topology, momentum, bucket_mb=TINY, transport=InMemoryTransport(WORKERS)
+        )
         train_stacked(params, optimizer, 0, STEPS)
         moved = 0.0
         for w in range(WORKERS):
@@ -135,7 +137,7 @@ def test_resume_is_bitwise() -> None:
 def test_resume_of_the_simulator_is_bitwise_after_every_step(method: str, topology: str) -> None:
     def begun() -> tuple[list[Tensor], torch.optim.Optimizer]:
         params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters(torch.float64)]
-        return params, made(params, method, topology, 0.0, transport=Memory(WORKERS))
+        return params, made(params, method, topology, 0.0, transport=InMemoryTransport(WORKERS))
 
     whole, optimizer = begun()
     states = []
@@ -186,11 +188,13 @@ def test_parameters_without_an_element_and_without_a_gradient(method: str) -> No
     ]
     order = "awc" if method == "dc_s3gd" else "atc"
     optimizer = torch.optim.SGD(params, lr=0.1)
-    decentralize(optimizer, "complete", averaging=method, order=order, transport=Memory(2), bucket_mb=1e-6)
+    decentralize(
+        optimizer, "complete", averaging=method, order=order, transport=InMemoryTransport(2), bucket_mb=1e-6
+    )
     for _ in range(4):
         params[0].grad, params[1].grad = torch.tensor([[1.0], [-1.0]]).expand(2, 3).clone(), torch.zeros(2, 0)
         gossip(optimizer).loss = torch.tensor([1.0, 1.0])
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     torch.testing.assert_close(params[0].detach().mean(0), torch.ones(3))
     torch.testing.assert_close(params[2].detach(), torch.ones(2, 2))

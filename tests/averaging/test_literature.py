@@ -8,7 +8,7 @@ from hf_decentral import averaging, decentralize, topology
 from hf_decentral.codecs.blockwise import StochasticBlockwise
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.optimizers import algorithms
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 N, SIZE = 8, 32
 CURVATURE, CENTRE = np.random.default_rng(0).uniform(0.2, 1, (2, N, SIZE))
@@ -23,7 +23,9 @@ def g(x):
 def engine(name, rates=RATES, gradient=g):
     algorithm = algorithms.build(name).with_settings(averaging="dadam3(0.5)" if name == "dadam3" else None)
     x = torch.ones(N, SIZE, dtype=torch.float64, requires_grad=True)
-    optimizer = decentralize(torch.optim.SGD([x]), transport=Memory(N), **algorithm.to_arguments("ring"))
+    optimizer = decentralize(
+        torch.optim.SGD([x]), transport=InMemoryTransport(N), **algorithm.to_arguments("ring")
+    )
     for _, lr in rates:
         optimizer.param_groups[0]["lr"] = lr
         x.grad = torch.from_numpy(gradient(x.detach().numpy()))
@@ -159,7 +161,9 @@ def test_every_iterate_matches_the_oracle(oracle):
 def test_the_mean_of_ssd_sgd_moves_by_true_gradients_only(how):
     x = torch.zeros(N, 1, dtype=torch.float64, requires_grad=True)
     optimizer = torch.optim.SGD([x], lr=0.1, maximize=how == "maximize")
-    decentralize(optimizer, transport=Memory(N), **algorithms.build("ssd_sgd").to_arguments("ring"))
+    decentralize(
+        optimizer, transport=InMemoryTransport(N), **algorithms.build("ssd_sgd").to_arguments("ring")
+    )
     later = {"no gradient": None, "NaN": torch.nan, "maximize": 0.0}[how]
     for value in [1.0, *[later] * 4]:
         x.grad = None if value is None else torch.full_like(x, value)
@@ -170,7 +174,7 @@ def test_the_mean_of_ssd_sgd_moves_by_true_gradients_only(how):
 def test_dreamddp_with_more_fragments_still_takes_the_whole_mean():
     x = torch.zeros(N, SIZE, dtype=torch.float64, requires_grad=True)
     how = algorithms.build("dreamddp").with_settings(averaging="blend(8)").to_arguments("ring")
-    optimizer = decentralize(torch.optim.SGD([x], lr=1), transport=Memory(N), **how)
+    optimizer = decentralize(torch.optim.SGD([x], lr=1), transport=InMemoryTransport(N), **how)
     x.grad = -torch.from_numpy(CENTRE)
     optimizer.step()
     np.testing.assert_allclose(x.detach()[0], [*CENTRE.mean(0)[:4], *CENTRE[0, 4:]], rtol=1e-12)
@@ -239,7 +243,7 @@ def test_spaces_in_a_method_do_not_make_it_another_one_on_resume():
     def optimizer(method):
         x = torch.ones(N, SIZE, requires_grad=True)
         return decentralize(
-            torch.optim.SGD([x]), "complete", order="atc", averaging=method, transport=Memory(N)
+            torch.optim.SGD([x]), "complete", order="atc", averaging=method, transport=InMemoryTransport(N)
         )
 
     saved = optimizer("blend(1, 0.25)").state_dict()

@@ -7,14 +7,14 @@ import copy
 import pytest
 import torch
 
-from hf_decentral.averaging import TABLE, Local, State
+from hf_decentral.averaging import TABLE, LocalStepInfo, State
 from hf_decentral.averaging import build as build_method
 from hf_decentral.averaging.base import Averaging
 from hf_decentral.engine.bucket import BucketTransfer
 from hf_decentral.errors import SettingsError
 from hf_decentral.topology import Topology
 from hf_decentral.topology import build as build_topology
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.averaging.test_literature import rounded
 from tests.engine.cases import works
 
@@ -53,7 +53,7 @@ def prepared(name: str, x: torch.Tensor, rounds: Topology, now: torch.Tensor | N
     Where a method takes the way from the last round for the local step: there was none since ``now``.
     """
     state, prepare = State(), build(name).prepare
-    state.local = Local(tuple(range(WORKERS)))
+    state.local = LocalStepInfo(tuple(range(WORKERS)))
     if prepare is not None:
         prepare(x, rounds.list_repeating_rounds() or (), [(0, (x.shape[1],))], state)
     if now is not None and "before" in state:
@@ -73,7 +73,7 @@ def land(name: str, x: torch.Tensor, rounds: Topology, state: State, step: int) 
     if name == "quantimed":
         state.scratch["noise"] = state.scratch.get("noise", 0) + rounding_noise(x, rounds, step)
     arrived = x.clone() if method.land is not None else x
-    transport = Memory(WORKERS)
+    transport = InMemoryTransport(WORKERS)
     BucketTransfer(
         method(arrived, rounds(step), state), arrived, transport, step, 0, method.background
     ).result()
@@ -136,10 +136,14 @@ def test_beginning_a_round_changes_nothing(name: str, topology: str) -> None:
     x = torch.randn(WORKERS, 8)
     method, state = build(name), prepared(name, torch.zeros_like(x), rounds)
     if name in FOLDING:
-        BucketTransfer(method(x, rounds(0), state), x, Memory(WORKERS), 0, 0, method.background).wait()
+        BucketTransfer(
+            method(x, rounds(0), state), x, InMemoryTransport(WORKERS), 0, 0, method.background
+        ).wait()
     before, known = x.clone(), copy.deepcopy(dict(state))
     for step in range(2):  # begun again, as after a checkpoint was loaded
-        BucketTransfer(method(x, rounds(0), state), x, Memory(WORKERS), step, 0, method.background).wait()
+        BucketTransfer(
+            method(x, rounds(0), state), x, InMemoryTransport(WORKERS), step, 0, method.background
+        ).wait()
     assert torch.equal(x, before)
     assert state.keys() == known.keys()
     assert all(

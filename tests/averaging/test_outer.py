@@ -14,7 +14,7 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology, build, without
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked
 from tests.processes import run
 
@@ -41,7 +41,7 @@ def engine(
     how = {"order": "atc", **how}
     x = torch.nn.Parameter(torch.from_numpy(np.tile(START, (WORKERS, 1))))
     optimizer = torch.optim.SGD([x], lr=RATE)
-    decentralize(optimizer, topology, transport=Memory(WORKERS), **how)
+    decentralize(optimizer, topology, transport=InMemoryTransport(WORKERS), **how)
     if start is not None:
         with torch.no_grad():
             x.copy_(torch.from_numpy(start))
@@ -65,7 +65,9 @@ def test_workers_who_are_left_go_on_as_if_there_were_no_other(averaging: str) ->
     def trained(workers: int, first: int, topology: Topology) -> Array:
         x = torch.nn.Parameter(torch.from_numpy(np.tile(START, (workers, 1))))
         optimizer = torch.optim.SGD([x], lr=RATE)
-        decentralize(optimizer, topology, order="atc", averaging=averaging, transport=Memory(workers))
+        decentralize(
+            optimizer, topology, order="atc", averaging=averaging, transport=InMemoryTransport(workers)
+        )
         for _ in range(6 * H):
             every = np.zeros((WORKERS, SIZE))
             every[first : first + workers] = x.detach().numpy()
@@ -202,7 +204,7 @@ def test_push_sum_finds_the_mean_where_plain_averages_do_not() -> None:
     start = np.random.default_rng(0).normal(size=(WORKERS, SIZE))
     topology, x = irregular(), torch.nn.Parameter(torch.zeros(WORKERS, SIZE, dtype=torch.float64))
     optimizer = torch.optim.SGD([x], lr=0.0)
-    decentralize(optimizer, topology, order="atc", averaging="push_sum", transport=Memory(WORKERS))
+    decentralize(optimizer, topology, order="atc", averaging="push_sum", transport=InMemoryTransport(WORKERS))
     with torch.no_grad():
         x.copy_(torch.from_numpy(start))
     for _ in range(300):
@@ -265,7 +267,7 @@ def test_four_processes_equal_the_simulator() -> None:
     for name, how in METHODS.items():
         params = [torch.nn.Parameter(p.expand(4, *p.shape).clone()) for p in parameters(torch.float64)]
         optimizer = torch.optim.SGD(params, lr=RATE)
-        decentralize(optimizer, averaging=name, transport=Memory(4), **{"order": "atc", **how})
+        decentralize(optimizer, averaging=name, transport=InMemoryTransport(4), **{"order": "atc", **how})
         train_stacked(params, optimizer, 20, 4)
         for w in range(4):
             for p, q in zip(params, there[w][name], strict=True):
@@ -279,7 +281,7 @@ def test_resume_gives_the_same_bits(name: str, stop: int) -> None:
         x = torch.nn.Parameter(torch.from_numpy(np.tile(START, (WORKERS, 1))))
         optimizer = torch.optim.SGD([x], lr=RATE, momentum=0.0 if name == "amsgrad" else 0.9)
         how = {"order": "atc", **METHODS[name]}
-        return x, decentralize(optimizer, averaging=name, transport=Memory(WORKERS), **how)
+        return x, decentralize(optimizer, averaging=name, transport=InMemoryTransport(WORKERS), **how)
 
     def trained(x: Tensor, optimizer: torch.optim.Optimizer, steps: int) -> Array:
         for _ in range(steps):
@@ -305,7 +307,9 @@ def test_push_sum_is_united_for_good() -> None:
     """What the weights were before is forgotten: the next step moves by the gradient alone."""
     x = torch.nn.Parameter(torch.from_numpy(np.tile(START, (WORKERS, 1))))
     optimizer = torch.optim.SGD([x], lr=RATE)
-    decentralize(optimizer, irregular(), order="atc", averaging="push_sum", transport=Memory(WORKERS))
+    decentralize(
+        optimizer, irregular(), order="atc", averaging="push_sum", transport=InMemoryTransport(WORKERS)
+    )
     for _ in range(5):
         x.grad = torch.from_numpy(gradient(x.detach().numpy()))
         optimizer.step()
@@ -322,7 +326,7 @@ def test_what_is_remembered_of_half_precision_is_wider(name: str) -> None:
     x = torch.nn.Parameter(torch.ones(4, 16, dtype=torch.bfloat16))
     optimizer = torch.optim.SGD([x], lr=0.001)
     how = {"order": "atc", **METHODS[name]}
-    decentralize(optimizer, averaging=name, transport=Memory(4), **how)
+    decentralize(optimizer, averaging=name, transport=InMemoryTransport(4), **how)
     for _ in range(9):
         x.grad = torch.ones_like(x)
         optimizer.step()
@@ -337,7 +341,7 @@ def test_a_state_in_flight_is_not_loaded_under_another_delay() -> None:
     def made(delay: int | None) -> tuple[Tensor, torch.optim.Optimizer]:
         x = torch.nn.Parameter(torch.ones(4, 8))
         optimizer = torch.optim.SGD([x], lr=0.1)
-        return x, decentralize(optimizer, "every(8, ring)", delay=delay, transport=Memory(4))
+        return x, decentralize(optimizer, "every(8, ring)", delay=delay, transport=InMemoryTransport(4))
 
     x, optimizer = made(4)
     for _ in range(9):
@@ -350,7 +354,7 @@ def test_a_state_in_flight_is_not_loaded_under_another_delay() -> None:
 def test_slowmo_bears_a_rate_of_zero() -> None:
     x = torch.nn.Parameter(torch.ones(2, 3))
     optimizer = torch.optim.SGD([x], lr=0.0)
-    decentralize(optimizer, "complete", order="atc", averaging="slowmo", transport=Memory(2))
+    decentralize(optimizer, "complete", order="atc", averaging="slowmo", transport=InMemoryTransport(2))
     x.grad = torch.ones_like(x)
     optimizer.step()
     assert torch.equal(x, torch.ones(2, 3))

@@ -11,7 +11,7 @@ from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import simulate
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.averaging.test_outer import SIZE, START, WORKERS, H, engine, local, nesterov, same
 from tests.codecs.test_block_top_k import top_k_in_two_bits
 from tests.processes import run
@@ -66,7 +66,9 @@ def trained(method, start, steps=4):
     """Three workers with random gradients, and a round in every second step."""
     x, draw = torch.nn.Parameter(torch.stack([start] * 3)), torch.Generator().manual_seed(0)
     optimizer = torch.optim.SGD([x], lr=0.1)
-    decentralize(optimizer, "every(2, complete)", order="atc", averaging=method, transport=Memory(3))
+    decentralize(
+        optimizer, "every(2, complete)", order="atc", averaging=method, transport=InMemoryTransport(3)
+    )
     for _ in range(steps):
         x.grad = torch.randn(x.shape, generator=draw).to(x.dtype)
         optimizer.step()

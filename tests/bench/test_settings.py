@@ -49,7 +49,7 @@ def test_a_list_is_split_at_its_own_commas_only():
 
 
 def test_variants_with_commas_or_with_blanks():
-    assert read(BENCH, ["--variants", "ddp,ring", "--steps", "3"]).names == ["none", "ddp", "ring"]
+    assert read(BENCH, ["--variants", "ddp,ring", "--steps", "3"]).variant_names == ["none", "ddp", "ring"]
     assert read(BENCH, ["--variants", "local", "ddp", "ring", "ddp"]).variant_names == ["none", "ddp", "ring"]
 
 

@@ -58,7 +58,7 @@ class Wire:
 
     def signal(self):
         for handle in self.plugin.handles:
-            handle.finish()  # the round that this step needs
+            handle.finish_exchange()  # the round that this step needs
         dist.barrier()
         self.before = read_connections()
         dist.barrier()
@@ -348,11 +348,11 @@ def _stalled(rank, root):
         loop, again, folder = Loop(**LOOPS[name]), Loop(**LOOPS[name]), f"{root}/{name}"
         loop.train([0], folder)
         (handle,) = loop.plugin.handles
-        handle.finish()
+        handle.finish_exchange()
         with patch.object(handle.transport, "start", send_nothing if rank == 1 else handle.transport.start):
             loop.train([1], folder)
             if rank == 1:
-                handle.finish()
+                handle.finish_exchange()
         dist.barrier()
         signal.raise_signal(signal.SIGTERM)
         with pytest.raises(Preempted):

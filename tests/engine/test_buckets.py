@@ -14,7 +14,7 @@ from hf_decentral.averaging import TABLE
 from hf_decentral.engine import decentralize
 from hf_decentral.errors import SettingsError
 from hf_decentral.simulator.per_worker import ELEMENTWISE
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked, works
 from tests.processes import run
 
@@ -25,7 +25,9 @@ TINY, WHOLE = 1e-5, 100.0  # megabytes of a bucket: one parameter each, or all i
 def stacked(kind: type[torch.optim.Optimizer], bucket_mb: float, averaging: str = "plain") -> list[Tensor]:
     params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters()]
     optimizer = kind([{"params": params[:2]}, {"params": params[2:], "lr": 0.01}], lr=0.02)  # type: ignore[call-arg]
-    decentralize(optimizer, "ring", averaging=averaging, transport=Memory(WORKERS), bucket_mb=bucket_mb)
+    decentralize(
+        optimizer, "ring", averaging=averaging, transport=InMemoryTransport(WORKERS), bucket_mb=bucket_mb
+    )
     train_stacked(params, optimizer, STEPS, WORKERS)
     assert [len(group["params"]) for group in optimizer.param_groups] == [2, 2]
     assert gossip(optimizer).step == STEPS
@@ -86,7 +88,7 @@ class Restless(torch.optim.SGD):
 def test_an_optimizer_that_may_look_at_all_parameters_steps_once() -> None:
     params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters()]
     optimizer = Restless(params, lr=0.1)
-    decentralize(optimizer, "ring", transport=Memory(WORKERS), bucket_mb=TINY)
+    decentralize(optimizer, "ring", transport=InMemoryTransport(WORKERS), bucket_mb=TINY)
     train_stacked(params, optimizer, STEPS, WORKERS)
     assert optimizer.steps == STEPS
 
@@ -96,7 +98,7 @@ def test_tied_parameters_stay_in_one_bucket() -> None:
     other = torch.nn.Parameter(torch.ones(2, 50))
     same = torch.nn.Parameter(tied.data)
     optimizer = torch.optim.SGD([tied, other, same], lr=0.1)
-    decentralize(optimizer, "ring", transport=Memory(2), bucket_mb=TINY)
+    decentralize(optimizer, "ring", transport=InMemoryTransport(2), bucket_mb=TINY)
     for _ in range(3):
         for p in (tied, other, same):
             p.grad = torch.ones_like(p)
@@ -114,7 +116,7 @@ def test_a_bucket_must_hold_something(size: float) -> None:
 def test_an_error_in_one_bucket_leaves_the_optimizer_usable() -> None:
     params = [torch.nn.Parameter(torch.zeros(2, 100)) for _ in range(4)]
     optimizer = torch.optim.SGD(params, lr=0.1)
-    decentralize(optimizer, "complete", bucket_mb=1e-5, transport=Memory(2))
+    decentralize(optimizer, "complete", bucket_mb=1e-5, transport=InMemoryTransport(2))
 
     def step() -> None:
         for p in params:

@@ -15,7 +15,7 @@ from hf_decentral.engine import decentralize
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology, build
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked, works
 from tests.processes import run
 
@@ -35,7 +35,7 @@ CODED = sorted(set(TABLE) - {"plain"})  # a plain mean over three is one collect
 def stacked(averaging: str, topology: str) -> list[Tensor]:
     params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters()]
     optimizer = torch.optim.Adam(params, lr=0.05)
-    decentralize(optimizer, topology, averaging=averaging, transport=Memory(WORKERS))
+    decentralize(optimizer, topology, averaging=averaging, transport=InMemoryTransport(WORKERS))
     train_stacked(params, optimizer, STEPS, WORKERS)
     return [p.detach().clone() for p in params]
 
@@ -98,7 +98,7 @@ def test_state_of_other_buckets_is_refused() -> None:
     def made(averaging: str, bucket_mb: float) -> torch.optim.Optimizer:
         params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters()]
         optimizer = torch.optim.SGD(params, lr=0.1)
-        how = {"averaging": averaging, "bucket_mb": bucket_mb, "transport": Memory(WORKERS)}
+        how = {"averaging": averaging, "bucket_mb": bucket_mb, "transport": InMemoryTransport(WORKERS)}
         decentralize(optimizer, "ring", **how)
         train_stacked(params, optimizer, 2, WORKERS)
         return optimizer
@@ -112,7 +112,7 @@ def test_state_of_other_buckets_is_refused() -> None:
 def on(topology: str, averaging: str = "int4") -> torch.optim.Optimizer:
     params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters()]
     optimizer = torch.optim.SGD(params, lr=0.1)
-    decentralize(optimizer, topology, averaging=averaging, transport=Memory(WORKERS))
+    decentralize(optimizer, topology, averaging=averaging, transport=InMemoryTransport(WORKERS))
     train_stacked(params, optimizer, 3, WORKERS)
     return optimizer
 
@@ -140,7 +140,7 @@ def test_loaded_state_is_copied() -> None:
 def test_complex_parameters_are_refused_where_they_cannot_be_encoded(averaging: str) -> None:
     p = torch.nn.Parameter(torch.ones(WORKERS, 3, dtype=torch.complex64))
     with pytest.raises(SettingsError, match="(?i)real parameters"):
-        decentralize(torch.optim.SGD([p]), "ring", averaging=averaging, transport=Memory(WORKERS))
+        decentralize(torch.optim.SGD([p]), "ring", averaging=averaging, transport=InMemoryTransport(WORKERS))
 
 
 @pytest.mark.parametrize("averaging", ["int4", "bf16"])
@@ -156,7 +156,7 @@ def test_a_state_that_tells_nothing_of_the_neighbours_lets_the_workers_meet_firs
         p.grad = torch.zeros_like(p)
     for _ in range(5):
         other.step()
-    gossip(other).combine()
+    gossip(other).combine_weights()
     for p, expected in zip(params, mean, strict=True):
         torch.testing.assert_close(p.detach(), expected.expand_as(p), rtol=0, atol=2e-2)
 
@@ -165,11 +165,11 @@ def test_a_state_that_tells_nothing_of_the_neighbours_lets_the_workers_meet_firs
 def test_empty_parameters_are_exchanged(averaging: str) -> None:
     p = torch.nn.Parameter(torch.ones(2, 0))
     optimizer = torch.optim.SGD([p], lr=0.1)
-    decentralize(optimizer, "ring", averaging=averaging, transport=Memory(2))
+    decentralize(optimizer, "ring", averaging=averaging, transport=InMemoryTransport(2))
     for _ in range(3):
         p.grad = torch.zeros_like(p)
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
 
 
 @pytest.mark.parametrize("size", [None, "4", 0, -1, float("nan"), float("inf")])
@@ -214,15 +214,15 @@ def test_a_memory_of_rounds_needs_rounds_that_repeat() -> None:
     endless = Topology("endless", 2, None, lambda step: Round.average([(0, 1)], 2))
     p = torch.nn.Parameter(torch.ones(2, 3))
     with pytest.raises(SettingsError, match="do not repeat"):
-        decentralize(torch.optim.SGD([p], lr=0.1), endless, averaging="int4", transport=Memory(2))
-    decentralize(torch.optim.SGD([p], lr=0.1), endless, averaging="int8", transport=Memory(2))
+        decentralize(torch.optim.SGD([p], lr=0.1), endless, averaging="int4", transport=InMemoryTransport(2))
+    decentralize(torch.optim.SGD([p], lr=0.1), endless, averaging="int8", transport=InMemoryTransport(2))
 
 
 @pytest.mark.parametrize("averaging", TABLE)
 def test_parameters_of_one_element_and_of_none(averaging: str) -> None:
     params = [torch.nn.Parameter(torch.ones(2, 1)), torch.nn.Parameter(torch.ones(2, 0))]
     optimizer = torch.optim.SGD(params, lr=0.1)
-    decentralize(optimizer, build("ring", 2), averaging=averaging, transport=Memory(2))
+    decentralize(optimizer, build("ring", 2), averaging=averaging, transport=InMemoryTransport(2))
     for _ in range(4):
         params[0].grad, params[1].grad = torch.tensor([[1.0], [-1.0]]), torch.zeros(2, 0)
         optimizer.step()
@@ -232,7 +232,7 @@ def test_parameters_of_one_element_and_of_none(averaging: str) -> None:
 def test_half_precision_parameters_may_be_encoded() -> None:
     p = torch.nn.Parameter(torch.ones(2, 64, dtype=torch.bfloat16))
     optimizer = torch.optim.SGD([p], lr=0.125)
-    decentralize(optimizer, "ring", averaging="int4", transport=Memory(2))
+    decentralize(optimizer, "ring", averaging="int4", transport=InMemoryTransport(2))
     for _ in range(3):
         p.grad = torch.ones_like(p)
         optimizer.step()

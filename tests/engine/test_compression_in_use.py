@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from hf_decentral import gossip
 from hf_decentral.engine import decentralize
 from hf_decentral.errors import MismatchError, ParameterError, SettingsError
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import order_of, train_one, train_stacked
 from tests.processes import outcomes, run
 
@@ -57,7 +57,7 @@ def one(case: str, bucket_mb: float = WHOLE) -> tuple[list[torch.nn.Parameter], 
 def stacked(case: str, bucket_mb: float = WHOLE) -> tuple[list[torch.nn.Parameter], Optimizer]:
     """The parameters of all of them."""
     params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in beginning(case)]
-    how = {"topology": "ring", "bucket_mb": bucket_mb, "transport": Memory(WORKERS)} | CASES[case]
+    how = {"topology": "ring", "bucket_mb": bucket_mb, "transport": InMemoryTransport(WORKERS)} | CASES[case]
     return params, decentralize(torch.optim.Adam(params, lr=0.05), **how)
 
 
@@ -150,7 +150,7 @@ def test_nan_on_one_worker(case: str) -> None:
     for p in params:
         p.grad = torch.zeros_like(p)
     optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     bad = torch.isnan(params[0].detach())
     spreads = case in ("deepsqueeze", "moniqua")
     assert bad[1, 3, 2] or case.startswith("scalecom")
@@ -162,18 +162,18 @@ def test_nan_on_one_worker(case: str) -> None:
 @pytest.mark.parametrize("case", sorted(CASES))
 def test_an_empty_bucket_is_exchanged(case: str) -> None:
     p = torch.nn.Parameter(torch.ones(WORKERS, 0))
-    how = {"topology": "ring", "transport": Memory(WORKERS)} | CASES[case]
+    how = {"topology": "ring", "transport": InMemoryTransport(WORKERS)} | CASES[case]
     optimizer = decentralize(torch.optim.SGD([p], lr=0.1), **how)
     for _ in range(4):
         p.grad = torch.zeros_like(p)
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
 
 
 @pytest.mark.parametrize("case", sorted(CASES))
 def test_complex_parameters_are_refused(case: str) -> None:
     p = torch.nn.Parameter(torch.ones(WORKERS, 3, dtype=torch.complex64))
-    how = {"topology": "ring", "transport": Memory(WORKERS)} | CASES[case]
+    how = {"topology": "ring", "transport": InMemoryTransport(WORKERS)} | CASES[case]
     with pytest.raises(SettingsError, match="(?i)real parameters"):
         decentralize(torch.optim.SGD([p]), **how)
 
@@ -185,7 +185,7 @@ def test_directions_of_another_rank_are_refused() -> None:
     state["hf_decentral"]["averaging"] = "powergossip(2)"
     params = [torch.nn.Parameter(p.detach().clone()) for p in params]
     other = torch.optim.Adam(params, lr=0.05)
-    decentralize(other, "ring", averaging="powergossip(2)", order="atc", transport=Memory(WORKERS))
+    decentralize(other, "ring", averaging="powergossip(2)", order="atc", transport=InMemoryTransport(WORKERS))
     other.load_state_dict(state)
     with pytest.raises(MismatchError, match="directions"):
         gossip(other).buckets()
@@ -197,7 +197,7 @@ def sent_and_told(
     """Megabytes of a step, and the warnings of a run with 64 kilobytes of parameters for each worker."""
     caplog.clear()
     p = torch.nn.Parameter(torch.zeros(workers, 128, 128))
-    wire = Memory(workers)
+    wire = InMemoryTransport(workers)
     optimizer = decentralize(
         torch.optim.SGD([p], lr=0.1), topology, order=order_of(averaging), averaging=averaging, transport=wire
     )
@@ -232,12 +232,12 @@ def test_scalecom_that_sends_more_than_plain_is_refused(caplog: pytest.LogCaptur
 def test_after_a_round_that_the_method_refused_comes_another() -> None:
     x = nn.Parameter(0.45 * torch.arange(5.0).unsqueeze(1))
     optimizer = decentralize(
-        torch.optim.SGD([x], lr=0.1), "ring", averaging="moniqua(8, 1)", transport=Memory(5)
+        torch.optim.SGD([x], lr=0.1), "ring", averaging="moniqua(8, 1)", transport=InMemoryTransport(5)
     )
     x.grad = torch.zeros_like(x)
     with pytest.raises(ParameterError, match="bound"):
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     assert torch.equal(x.flatten(), 0.45 * torch.arange(5.0))  # nothing of it has arrived
     with torch.no_grad():
         x.mul_(0.1)

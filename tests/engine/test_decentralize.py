@@ -13,7 +13,7 @@ from torch import nn
 
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, ParameterError, PeerLost
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import pairs, ring
 from tests.processes import outcomes, run
 
@@ -109,7 +109,7 @@ def conserved(worker: int, kind: str) -> tuple[torch.Tensor, torch.Tensor]:
     for step in range(3):
         _step(model, optimizer, 10 * step + worker)
     before = _everything(model)
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return before, _everything(model)
 
 
@@ -138,13 +138,13 @@ def odd_parameters(worker: int) -> dict[str, Any]:
         tied.grad = torch.ones(3, 3)
         image.grad = torch.ones_like(image)
     optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     same = tied.data_ptr() == other.data_ptr()
     late = nn.Parameter(torch.full((4,), float(worker)))
     optimizer.add_param_group({"params": [late]})
     late.grad = torch.full((4,), float(worker))
     optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return {
         "tied": tied.detach(), "half": half.detach(), "frozen": frozen.detach(), "image": image.detach(),
         "late": late.detach(), "same": same, "bytes": gossip(optimizer).sent_bytes,
@@ -248,7 +248,7 @@ def resumed(worker: int, stop: bool, flush: bool) -> torch.Tensor:
     optimizer = decentralize(torch.optim.Adam(model.parameters(), lr=0.05), ring(4), model=model)
     for step in range(6):
         if step == 3 and flush:
-            gossip(optimizer).combine()
+            gossip(optimizer).combine_weights()
         if step == 3 and stop:
             file = io.BytesIO()
             torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, file)
@@ -299,7 +299,7 @@ def with_a_scaler(worker: int) -> tuple[int, float, torch.Tensor]:
         scaler.step(optimizer)
         scaler.update()
         scheduler.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return gossip(optimizer).step, optimizer.param_groups[0]["lr"], _everything(model)
 
 
@@ -358,7 +358,7 @@ def alone_in_a_talk(worker: int, topology: str) -> str:
             gossip(optimizer).distance()
         for step in range(10):
             _step(model, optimizer, 10 * step + worker)
-        gossip(optimizer).combine()
+        gossip(optimizer).combine_weights()
     except PeerLost as lost:
         return str(lost)
     return ""
@@ -382,7 +382,7 @@ def joins(worker: int, order: str, when: int, alone: bool) -> float:
         if step == when and (worker == 1 or not alone):
             optimizer.add_param_group({"params": [late]})
         _step(model, optimizer, worker)
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return float(late[0])
 
 
@@ -470,7 +470,7 @@ def tied_later(worker: int) -> bool:
     one, other = nn.Parameter(torch.ones(3)), nn.Parameter(torch.zeros(3))
     optimizer = decentralize(torch.optim.SGD([one, other], lr=0.1), "ring")
     optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     other.data = one.data
     for _ in range(2):
         one.grad = torch.full((3,), float(worker))
@@ -487,13 +487,13 @@ def test_a_transposed_view_is_refused_and_no_parameters_are_no_distance() -> Non
     with pytest.raises(ParameterError, match="share a part"):
         decentralize(torch.optim.SGD([weight, nn.Parameter(weight.data.t())], lr=0.1), "ring")
     frozen = [nn.Parameter(torch.zeros(2, 3), requires_grad=False)]
-    optimizer = decentralize(torch.optim.SGD(frozen, lr=0.1), "ring", transport=Memory(2))
+    optimizer = decentralize(torch.optim.SGD(frozen, lr=0.1), "ring", transport=InMemoryTransport(2))
     assert gossip(optimizer).distance() == 0.0
 
 
 def test_an_optimizer_whose_parameters_were_taken_over_steps_no_more() -> None:
     weight = nn.Parameter(torch.zeros(2, 3))
-    first = decentralize(torch.optim.SGD([weight], lr=0.1), "ring", transport=Memory(2))
-    decentralize(torch.optim.Adam([weight], lr=0.1), "ring", transport=Memory(2))
+    first = decentralize(torch.optim.SGD([weight], lr=0.1), "ring", transport=InMemoryTransport(2))
+    decentralize(torch.optim.Adam([weight], lr=0.1), "ring", transport=InMemoryTransport(2))
     with pytest.raises(ParameterError, match="another one trains"):
         first.step()

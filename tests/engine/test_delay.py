@@ -12,7 +12,7 @@ from torch import Tensor
 from hf_decentral.engine import decentralize
 from hf_decentral.errors import SettingsError
 from hf_decentral.topology import build
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked
 from tests.processes import run
 
@@ -32,7 +32,9 @@ def made(
 ) -> tuple[Tensor, torch.optim.Optimizer]:
     x = torch.nn.Parameter(torch.zeros(WORKERS, SIZE, dtype=torch.float64))
     optimizer = torch.optim.SGD([x], lr=RATE)
-    return x, decentralize(optimizer, topology, order=order, delay=delay, transport=Memory(WORKERS))
+    return x, decentralize(
+        optimizer, topology, order=order, delay=delay, transport=InMemoryTransport(WORKERS)
+    )
 
 
 def trained(x: Tensor, optimizer: torch.optim.Optimizer, steps: int) -> Array:
@@ -93,7 +95,7 @@ def test_small_buckets_are_applied_in_the_same_step_as_one() -> None:
     for bucket_mb in (4.0, 1e-5):
         params = [torch.nn.Parameter(p.expand(4, *p.shape).clone()) for p in parameters()]
         optimizer = torch.optim.Adam(params, lr=RATE)
-        how = {"order": "awc", "delay": TAU, "bucket_mb": bucket_mb, "transport": Memory(4)}
+        how = {"order": "awc", "delay": TAU, "bucket_mb": bucket_mb, "transport": InMemoryTransport(4)}
         decentralize(optimizer, f"every({TAU}, ring)", **how)
         train_stacked(params, optimizer, 3 * TAU + 1, 4)
         results.append([p.detach().clone() for p in params])
@@ -121,7 +123,11 @@ def test_four_processes_equal_the_simulator() -> None:
         params = [torch.nn.Parameter(p.expand(4, *p.shape).clone()) for p in parameters()]
         optimizer = torch.optim.Adam(params, lr=RATE)
         decentralize(
-            optimizer, f"every({TAU}, one_peer_exponential)", order=order, delay=delay, transport=Memory(4)
+            optimizer,
+            f"every({TAU}, one_peer_exponential)",
+            order=order,
+            delay=delay,
+            transport=InMemoryTransport(4),
         )
         train_stacked(params, optimizer, 3 * TAU + 1, 4)
         for w in range(4):

@@ -11,7 +11,7 @@ from torch import Tensor
 from hf_decentral.engine import decentralize
 from hf_decentral.topology import TABLE, Topology
 from hf_decentral.topology import build as build_topology
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import OPTIMIZERS, pairs, parameters, train_one, train_stacked
 from tests.processes import run
 
@@ -48,7 +48,7 @@ def simulated(topology: str, order: str, name: str) -> list[Tensor]:
         build(topology),
         order=order,
         model=torch.nn.Module(),
-        transport=Memory(WORKERS),
+        transport=InMemoryTransport(WORKERS),
     )
     train_stacked(params, optimizer, STEPS, WORKERS)
     return [p.detach().clone() for p in params]

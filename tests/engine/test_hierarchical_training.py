@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.engine import decentralize, gossip
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import OPTIMIZERS, parameters, train_one, train_stacked
 from tests.processes import run
 
@@ -32,7 +32,7 @@ def one_worker(worker: int, hosts: list[int]) -> list[tuple[list[Tensor], float]
         params = [torch.nn.Parameter(p) for p in parameters()]
         optimizer = decentralize(OPTIMIZERS[name](params), topology, order=order, hosts=hosts)
         train_one(params, optimizer, STEPS, worker)
-        gossip(optimizer).combine()
+        gossip(optimizer).combine_weights()
         results.append(([p.detach().clone() for p in params], gossip(optimizer).sent_bytes))
     return results
 
@@ -45,10 +45,10 @@ def test_processes_equal_the_simulator(layout: str) -> None:
     for k, (name, order, topology) in enumerate(cases()):
         params = [torch.nn.Parameter(p.expand(workers, *p.shape).clone()) for p in parameters()]
         optimizer = decentralize(
-            OPTIMIZERS[name](params), topology, order=order, hosts=hosts, transport=Memory(workers)
+            OPTIMIZERS[name](params), topology, order=order, hosts=hosts, transport=InMemoryTransport(workers)
         )
         train_stacked(params, optimizer, STEPS, workers)
-        gossip(optimizer).combine()
+        gossip(optimizer).combine_weights()
         for w in range(workers):
             for result, expected in zip(there[w][k][0], params, strict=True):
                 torch.testing.assert_close(result, expected.detach()[w], rtol=1e-5, atol=1e-5)

@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 from hf_decentral import AccumAdamW, decentralize, gossip
 from hf_decentral.engine import averaged
 from hf_decentral.optimizers.table import build
-from hf_decentral.transport import Processes
+from hf_decentral.transport import ProcessTransport
 from tests.cases import each
 from tests.processes import run
 
@@ -223,7 +223,7 @@ def results(rank: int, devices: int) -> dict[str, dict[str, Any]]:
     """How each feature ends, or the error with which it does."""
     worker, part = divmod(rank, devices)
     mesh = init_device_mesh("cpu", (WORKERS, devices), mesh_dim_names=AXES[:2])
-    wire, ends = Processes(60, mesh["replicate"] if devices > 1 else None), {}
+    wire, ends = ProcessTransport(60, mesh["replicate"] if devices > 1 else None), {}
     for name, feature in FEATURES.items():
         model = feature.share(feature.model(), mesh) if devices > 1 else feature.model()
         optimizer = feature.optimizer(model)

@@ -15,7 +15,7 @@ from torch.optim import SGD
 
 from hf_decentral import averaging, decentralize, gossip
 from hf_decentral.engine.attach import switch_topology
-from hf_decentral.transport import Memory, Processes
+from hf_decentral.transport import InMemoryTransport, ProcessTransport
 from tests.cases import each
 from tests.engine.cases import order_of, works
 from tests.processes import run
@@ -79,7 +79,7 @@ def train(
     return torch.cat([x.detach().flatten(1) for x in whole], 1), distance
 
 
-def sharded(rank: int, mesh: DeviceMesh, how: dict[str, Any], wire: Processes) -> tuple[Tensor, float]:
+def sharded(rank: int, mesh: DeviceMesh, how: dict[str, Any], wire: ProcessTransport) -> tuple[Tensor, float]:
     """One process of a worker."""
     worker, part = divmod(rank, DEVICES)
 
@@ -103,7 +103,7 @@ def stacked(how: dict[str, Any], part: int | None = None) -> tuple[Tensor, float
         rows = [(own - math.sin(w)) * 0.5 + shard_of(noise(w, step, k), part) for w, own in enumerate(x)]
         return torch.stack(rows)
 
-    return train(params, torch.arange(WORKERS) * 1.0, gradient, how, transport=Memory(WORKERS))
+    return train(params, torch.arange(WORKERS) * 1.0, gradient, how, transport=InMemoryTransport(WORKERS))
 
 
 def shard_of(x: Tensor, part: int | None) -> Tensor:
@@ -120,7 +120,7 @@ def part_by_part(how: dict[str, Any]) -> tuple[Tensor, float]:
 def results(rank: int) -> list[dict[str, Any]]:
     """What each case ends with: the worker's parameters ``[P]``, the mean of all, and the distance."""
     both = init_device_mesh("cpu", (WORKERS, DEVICES), mesh_dim_names=("replicate", "shard"))
-    wire, ends = Processes(60, both["replicate"]), []
+    wire, ends = ProcessTransport(60, both["replicate"]), []
     for how in cases():
         own, distance = sharded(rank, both["shard"], how, wire)
         ends.append({"own": own[0], "mean": wire.average_(own.clone())[0], "distance": distance})

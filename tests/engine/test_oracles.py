@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
 from hf_decentral.topology import TABLE, build
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 WORKERS, SIZE, STEPS, RATE = 6, 5, 14, 0.05
 SERVED = [name for name, entry in TABLE.items() if entry.serves(WORKERS)]
@@ -46,7 +46,7 @@ def trained(name: str, order: str, make: Callable[[list[Tensor]], torch.optim.Op
     """The parameters after some steps of the engine, from different starting points."""
     model = Quadratics(start())
     optimizer = decentralize(
-        make(list(model.parameters())), name, model=model, order=order, transport=Memory(WORKERS)
+        make(list(model.parameters())), name, model=model, order=order, transport=InMemoryTransport(WORKERS)
     )
     with torch.no_grad():
         model.x.copy_(torch.from_numpy(start()))
@@ -98,7 +98,7 @@ def test_adapt_then_combine_on_the_complete_graph_is_all_reduce() -> None:
         torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.9),
         "complete",
         order="atc",
-        transport=Memory(WORKERS),
+        transport=InMemoryTransport(WORKERS),
     )
     for _ in range(STEPS):
         velocity = 0.9 * velocity + gradient(x).mean(0, keepdims=True)
@@ -147,7 +147,9 @@ def test_dadam_and_accumadam(name: str, foreach: bool, accum: int, decoupled: bo
 def test_the_mean_moves_by_the_mean_update(name: str) -> None:
     """``mean(x+) = mean(x) + mean(u)`` for any doubly stochastic round, whatever the optimizer."""
     model = Quadratics(start())
-    optimizer = decentralize(torch.optim.SGD(model.parameters(), lr=RATE), name, transport=Memory(WORKERS))
+    optimizer = decentralize(
+        torch.optim.SGD(model.parameters(), lr=RATE), name, transport=InMemoryTransport(WORKERS)
+    )
     with torch.no_grad():
         model.x.copy_(torch.from_numpy(start()))
     for _ in range(STEPS):
@@ -162,7 +164,7 @@ def test_the_complete_graph_leaves_only_the_last_updates_apart() -> None:
     """Adapt-while-combine, complete: ``x_i - mean(x) = u_i - mean(u)`` after every step."""
     model = Quadratics(start())
     optimizer = decentralize(
-        torch.optim.SGD(model.parameters(), lr=RATE), "complete", transport=Memory(WORKERS)
+        torch.optim.SGD(model.parameters(), lr=RATE), "complete", transport=InMemoryTransport(WORKERS)
     )
     for _ in range(3):
         model()
@@ -179,7 +181,7 @@ def test_a_ring_of_thirds_bears_two_thirds_of_the_step() -> None:
 
     def grows(rate: float) -> bool:
         x = nn.Parameter(torch.tensor([[1.0], [-1.0]] * 3, dtype=torch.float64))
-        optimizer = decentralize(torch.optim.SGD([x], lr=rate), "ring", transport=Memory(WORKERS))
+        optimizer = decentralize(torch.optim.SGD([x], lr=rate), "ring", transport=InMemoryTransport(WORKERS))
         with torch.no_grad():
             x.copy_(torch.tensor([[1.0], [-1.0]] * 3))
         for _ in range(50):

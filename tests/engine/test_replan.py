@@ -16,7 +16,7 @@ from hf_decentral.engine.attach import restore_plan, switch_topology
 from hf_decentral.errors import MismatchError, ParameterError, SettingsError, TopologyError
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import gradient, parameters, train_one, train_stacked
 from tests.processes import outcomes, run
 
@@ -43,7 +43,7 @@ class Stacked:
     def __init__(self, topology: Any, dtype: torch.dtype = torch.float32, **how: Any) -> None:
         self.params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters(dtype)]
         self.optimizer = torch.optim.Adam(self.params, lr=0.05)
-        how = {"model": torch.nn.Module(), "transport": Memory(WORKERS), **how}
+        how = {"model": torch.nn.Module(), "transport": InMemoryTransport(WORKERS), **how}
         decentralize(self.optimizer, topology, **how)
 
     def train(self, steps: int) -> None:
@@ -67,7 +67,7 @@ def test_diverged_workers_continue_from_their_mean(order: str) -> None:
         assert all(torch.equal(p[0], other) for other in p[1:])
     run.train(1)
     assert handle.step == 4
-    handle.combine()
+    handle.combine_weights()
     for p in run.params if order != "atc" else ():
         torch.testing.assert_close(p[0], p[1])
     assert handle.sent_bytes > 0 and handle.distance() == pytest.approx(0, abs=1e-5)
@@ -117,7 +117,7 @@ def resumed(stop: int | None, topology: str, averaging: str) -> list[Tensor]:
         for k, p in enumerate(run.params):
             p.grad = torch.stack([gradient(p.detach()[w], w, step, k) for w in range(WORKERS)])
         run.optimizer.step()
-    gossip(run.optimizer).combine()
+    gossip(run.optimizer).combine_weights()
     return run.state()
 
 

@@ -15,7 +15,7 @@ from hf_decentral.engine import averaged
 from hf_decentral.engine.attach import switch_topology
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.errors import MismatchError, SettingsError
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import gradient, parameters, train_one, train_stacked
 from tests.processes import run
 
@@ -43,7 +43,7 @@ class Model(nn.Module):
 def stacked(averaging: str, **how: Any) -> tuple[Model, torch.optim.Optimizer]:
     model = Model(WORKERS)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
-    how = {"topology": "one_peer_exponential", "transport": Memory(WORKERS), **how}
+    how = {"topology": "one_peer_exponential", "transport": InMemoryTransport(WORKERS), **how}
     return model, decentralize(optimizer, model=model, averaging=averaging, **how)
 
 
@@ -63,7 +63,7 @@ def test_each_parameter_is_trained_as_if_it_had_an_optimizer_of_its_own(order: s
             averaging=averaging,
             order=order,
             model=nn.Module(),
-            transport=Memory(WORKERS),
+            transport=InMemoryTransport(WORKERS),
         )
         for step in range(STEPS):
             p.grad = torch.stack([gradient(p.detach()[w], w, step, k) for w in range(WORKERS)])
@@ -78,7 +78,7 @@ def trained(rank: int) -> tuple[dict[str, Tensor], float]:
     )
     train_one(list(model.parameters()), optimizer, STEPS, rank)
     handle = gossip(optimizer)
-    handle.combine()
+    handle.combine_weights()
     return values(model), handle.sent_bytes
 
 
@@ -86,7 +86,7 @@ def trained(rank: int) -> tuple[dict[str, Tensor], float]:
 def test_processes_do_what_the_simulator_does() -> None:
     model, optimizer = stacked(RULES)
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     for worker, (own, _) in enumerate(run(WORKERS, trained)):
         for name, value in values(model).items():
             torch.testing.assert_close(own[name], value[worker], rtol=1e-5, atol=1e-6)
@@ -109,7 +109,9 @@ def test_names_are_those_of_the_users_model() -> None:
     model[1].weight = model[0].weight
     compiled = torch.compile(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    decentralize(optimizer, "ring", model=compiled, averaging="plain; 1.weight: own", transport=Memory(1))
+    decentralize(
+        optimizer, "ring", model=compiled, averaging="plain; 1.weight: own", transport=InMemoryTransport(1)
+    )
     trained = {id(p) for p in gossip(optimizer).optimizer.param_groups[0]["params"]}
     assert trained == {id(p) for p in model.parameters()}
     assert [p for p in model.parameters() if hasattr(p, "_hf_decentral_rule")] == [model[0].weight]
@@ -152,7 +154,7 @@ def test_a_recreated_buffer_keeps_its_rule() -> None:
         model.register_buffer("load", torch.rand(WORKERS, 2))
     both = nn.ModuleList(models)
     optimizer = torch.optim.SGD(both.parameters(), lr=0.05)
-    how: dict[str, Any] = {"topology": "ring", "transport": Memory(WORKERS)}
+    how: dict[str, Any] = {"topology": "ring", "transport": InMemoryTransport(WORKERS)}
     decentralize(optimizer, model=both, averaging="plain; load: own; 1.head: own", **how)
     assert [is_worker_local(model.head) for model in models] == [False, True]
     for model in models:  # names are those of each model, too
@@ -213,7 +215,9 @@ def test_tied_weights_have_one_rule() -> None:
     model = Model(WORKERS)
     model.register_parameter("tied", nn.Parameter(model.head.detach()))  # two objects in one memory
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    decentralize(optimizer, "ring", model=model, averaging="plain; head: own", transport=Memory(WORKERS))
+    decentralize(
+        optimizer, "ring", model=model, averaging="plain; head: own", transport=InMemoryTransport(WORKERS)
+    )
     exchanged = {id(p) for p in gossip(optimizer).exchanged_params}
     assert exchanged.isdisjoint({id(model.head), id(model.tied)}) and len(exchanged) == 3
 
@@ -238,7 +242,7 @@ def test_another_optimizer_brings_its_own_rules() -> None:
     model = Model(WORKERS)
     model.register_buffer("seen", torch.rand(WORKERS, 2))
     model.scale.requires_grad_(False)
-    how: dict[str, Any] = {"topology": "ring", "model": model, "transport": Memory(WORKERS)}
+    how: dict[str, Any] = {"topology": "ring", "model": model, "transport": InMemoryTransport(WORKERS)}
     first = decentralize(torch.optim.SGD(model.parameters(), lr=0.05), averaging="plain; *: own", **how)
     again = decentralize(torch.optim.SGD([model.body], lr=0.05), averaging="plain", **how)
     assert not any(
@@ -253,7 +257,7 @@ def test_another_optimizer_brings_its_own_rules() -> None:
 
 def test_a_parameter_that_becomes_local_during_training_leaves_the_buckets() -> None:
     model = torch.nn.ParameterDict({name: torch.ones(2, 3) for name in ("shared", "private")})
-    optimizer = decentralize(torch.optim.SGD(model.parameters()), "ring", transport=Memory(2))
+    optimizer = decentralize(torch.optim.SGD(model.parameters()), "ring", transport=InMemoryTransport(2))
     for _ in range(2):
         optimizer.step()
     model._ddp_params_and_buffers_to_ignore = ["private"]

@@ -13,7 +13,7 @@ from hf_decentral import gossip
 from hf_decentral.engine import decentralize
 from hf_decentral.engine.schedule import AdaptiveGossipSchedule
 from hf_decentral.topology import above, build, every
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked
 from tests.processes import run
 
@@ -21,7 +21,9 @@ WORKERS = 4
 
 
 def asked(least: float, workers: int) -> AdaptiveGossipSchedule:
-    return AdaptiveGossipSchedule(above(least, build("one_peer_exponential", workers)), Memory(workers))
+    return AdaptiveGossipSchedule(
+        above(least, build("one_peer_exponential", workers)), InMemoryTransport(workers)
+    )
 
 
 def exact(flats: list[Tensor]) -> float:
@@ -64,7 +66,7 @@ def test_equal_workers_are_at_no_distance_and_one_without_a_number_asks_for_a_ro
 
 def test_rounds_come_in_their_order_and_none_is_left_out() -> None:
     inner = build("one_peer_exponential", 8)
-    schedule = AdaptiveGossipSchedule(above(1.0, inner), Memory(8))
+    schedule = AdaptiveGossipSchedule(above(1.0, inner), InMemoryTransport(8))
     begun = []
     for step in range(12):
         schedule.start_distance_estimate([torch.arange(8.0).unsqueeze(1) * (1 if step % 3 else 0)], step)
@@ -79,7 +81,7 @@ def noisy(least: float, steps: int, order: str = "awc") -> tuple[float, float, T
     topology = above(least, build("one_peer_exponential", WORKERS))
     model = torch.nn.Module()
     optimizer = torch.optim.SGD([x], lr=1.0)
-    decentralize(optimizer, topology, order=order, model=model, transport=Memory(WORKERS))
+    decentralize(optimizer, topology, order=order, model=model, transport=InMemoryTransport(WORKERS))
     generator, largest = torch.Generator().manual_seed(0), 0.0
     for step in range(steps):
         x.grad = 0.01 * torch.randn(x.shape, generator=generator, dtype=torch.float64)
@@ -87,7 +89,7 @@ def noisy(least: float, steps: int, order: str = "awc") -> tuple[float, float, T
         if step >= steps // 2:
             largest = max(largest, gossip(optimizer).distance())
     sent = gossip(optimizer).sent_bytes
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return largest, sent, x.detach().mean(0)
 
 
@@ -116,7 +118,7 @@ def one_worker(worker: int) -> list[Tensor]:
 def test_processes_equal_the_simulator_to_the_last_bit() -> None:
     params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters()]
     optimizer = torch.optim.Adam(params, lr=0.05)
-    decentralize(optimizer, "above(0.3, one_peer_exponential)", transport=Memory(WORKERS))
+    decentralize(optimizer, "above(0.3, one_peer_exponential)", transport=InMemoryTransport(WORKERS))
     train_stacked(params, optimizer, 20, WORKERS)
     assert 0 < optimizer.state_dict()["hf_decentral"]["schedule"]["rounds"] < 19
     for w, result in enumerate(run(WORKERS, one_worker)):
@@ -137,7 +139,7 @@ def interrupted(stop: int | None, combined: bool, order: str) -> list[Tensor]:
             "above(0.3, one_peer_exponential)",
             model=model,
             order=order,
-            transport=Memory(WORKERS),
+            transport=InMemoryTransport(WORKERS),
         )
 
     optimizer = start()
@@ -145,7 +147,7 @@ def interrupted(stop: int | None, combined: bool, order: str) -> list[Tensor]:
     for step in range(20):
         if step == stop:
             if combined:
-                gossip(optimizer).combine()
+                gossip(optimizer).combine_weights()
             file = io.BytesIO()
             torch.save({"params": [p.detach() for p in params], "optimizer": optimizer.state_dict()}, file)
             file.seek(0)
@@ -156,7 +158,7 @@ def interrupted(stop: int | None, combined: bool, order: str) -> list[Tensor]:
         for p in params:
             p.grad = torch.randn(p.shape, generator=generator)
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return [p.detach().clone() for p in params]
 
 
@@ -171,7 +173,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one(order: str) -> None:
 
 def test_looking_at_the_next_round_decides_nothing() -> None:
     inner = build("one_peer_exponential", 4)
-    schedule = AdaptiveGossipSchedule(above(1.0, inner), Memory(4))
+    schedule = AdaptiveGossipSchedule(above(1.0, inner), InMemoryTransport(4))
     schedule.start_distance_estimate([torch.arange(4.0).unsqueeze(1).contiguous()], 0)
     assert [schedule.peek_round(1) for _ in range(3)] == [inner(0)] * 3
     assert schedule(1) == inner(0) == schedule.peek_round(1)
@@ -182,14 +184,14 @@ def test_a_round_that_is_idle_by_itself_is_begun_again_too() -> None:
     inner = every(2, build("one_peer_exponential", 4))
     flat = [torch.arange(4.0).unsqueeze(1).contiguous()]
     for stop in range(1, 6):
-        schedule = AdaptiveGossipSchedule(above(1.0, inner), Memory(4))
+        schedule = AdaptiveGossipSchedule(above(1.0, inner), InMemoryTransport(4))
         begun = []
         for step in range(6):
             schedule.start_distance_estimate(flat, step)
             begun.append(schedule(step + 1))
             if step + 1 == stop:
                 state = schedule.state_dict(stop, is_averaged=False)
-                schedule = AdaptiveGossipSchedule(above(1.0, inner), Memory(4))
+                schedule = AdaptiveGossipSchedule(above(1.0, inner), InMemoryTransport(4))
                 schedule.load_state_dict(state)
                 assert schedule(stop) == begun[-1]
         assert begun == [inner(k) for k in range(6)]

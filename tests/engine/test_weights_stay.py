@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import ParameterError
-from hf_decentral.transport import Memory, Pending, Send
+from hf_decentral.transport import InMemoryTransport, Pending, Send
 from tests.processes import run
 
 SMALL = 0.004  # megabytes of a bucket: several for the models here
@@ -38,7 +38,7 @@ def ones(model: nn.Module) -> None:
 def test_a_hook_registered_later_sees_all_gradients_before_any_is_used() -> None:
     params = [nn.Parameter(torch.zeros(2, 40, 40)) for _ in range(4)]
     optimizer = torch.optim.SGD(params, lr=0.1)
-    decentralize(optimizer, "complete", transport=Memory(2), bucket_mb=SMALL)
+    decentralize(optimizer, "complete", transport=InMemoryTransport(2), bucket_mb=SMALL)
 
     def halve(optimizer: torch.optim.Optimizer, args: object, kwargs: object) -> None:
         for p in params:
@@ -107,7 +107,7 @@ def written(worker: int, name: str, averaging: str) -> tuple[Tensor, Tensor]:
     optimizer.step()
     before = torch.cat([p.detach().flatten() for p in model.parameters()])
     WRITES[name](model)
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return before, torch.cat([p.detach().flatten() for p in model.parameters()])
 
 
@@ -154,7 +154,7 @@ def two_points(worker: int) -> tuple[Tensor, float]:
         for p in model.parameters():
             p.grad = torch.full_like(p, float(worker))
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return model[0].weight.detach(), gossip(optimizer).distance()
 
 
@@ -191,7 +191,7 @@ def test_resume_is_bitwise_after_a_write_too() -> None:
     assert all(torch.equal(a, b) for a, b in zip(through, stopped, strict=True))
 
 
-class Interrupted(Memory):
+class Interrupted(InMemoryTransport):
     """Ctrl-C comes in the middle of every average."""
 
     def start(self, request: Send, step: int, bucket: int) -> Pending:
@@ -213,11 +213,11 @@ def test_infinite_weights_stay_infinite() -> None:
     """As of a mask that is a parameter."""
     p = nn.Parameter(torch.tensor([[1.0, -torch.inf, 2.0]] * 2))
     optimizer = torch.optim.SGD([p], lr=0.1)
-    decentralize(optimizer, "complete", transport=Memory(2))
+    decentralize(optimizer, "complete", transport=InMemoryTransport(2))
     for _ in range(3):
         p.grad = torch.tensor([[1.0, 0.0, 0.0], [3.0, 0.0, 0.0]])
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     torch.testing.assert_close(p.detach(), torch.tensor([[0.4, -torch.inf, 2.0]] * 2))
 
 
@@ -227,7 +227,7 @@ def test_a_state_that_is_loaded_back_changes_nothing() -> None:
     for again in (False, True):
         p = nn.Parameter(torch.arange(8.0).view(4, 2))
         optimizer = torch.optim.SGD([p], lr=0.1)
-        decentralize(optimizer, "every(3, ring)", delay=3, transport=Memory(4))
+        decentralize(optimizer, "every(3, ring)", delay=3, transport=InMemoryTransport(4))
         for _ in range(12):
             p.grad = p.detach().clone()
             optimizer.step()
@@ -315,7 +315,7 @@ def test_a_hook_that_was_there_first_sees_gradients_without_the_scale() -> None:
     p, seen = nn.Parameter(torch.ones(2, 3)), []
     optimizer = torch.optim.SGD([p], lr=0.1)
     optimizer.register_step_pre_hook(lambda *_: seen.append(float(p.grad[0, 0])))  # type: ignore[index]
-    decentralize(optimizer, "complete", transport=Memory(2))
+    decentralize(optimizer, "complete", transport=InMemoryTransport(2))
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     scaler.scale(p.sum()).backward()
     scaler.step(optimizer)

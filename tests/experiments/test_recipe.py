@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.experiments.recipe import at_least, option, parse
+from hf_decentral.experiments.recipe import check_minimums, option, parse
 
 
 @dataclass
@@ -35,9 +35,9 @@ def test_help_shows_the_defaults_that_there_are(capsys: pytest.CaptureFixture[st
 
 
 def test_numbers_that_are_too_small_are_refused_and_flags_left_out_are_not() -> None:
-    at_least(parse(Flags, []), 1, ("accum", "steps"))
+    check_minimums(parse(Flags, []), 1, ("accum", "steps"))
     with pytest.raises(SettingsError, match="--accum=0 was given"):
-        at_least(parse(Flags, ["--accum", "0"]), 1, ("steps", "accum"))
+        check_minimums(parse(Flags, ["--accum", "0"]), 1, ("steps", "accum"))
 
 
 @pytest.mark.parametrize(

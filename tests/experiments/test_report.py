@@ -175,7 +175,7 @@ def test_other_test_sentences_are_not_paired(tmp_path):
         [translation(tmp_path / "a", 0), translation(tmp_path / "b", 0, REFERENCES[::-1])]
     )
     assert "test sentences" in comparison.notes[0]
-    assert comparison.methods[1].values("bleu_p_value") == []
+    assert comparison.methods[1].get_seed_values("bleu_p_value") == []
 
 
 def test_published_figures_stand_only_beside_the_same_method(tmp_path):

@@ -24,12 +24,12 @@ def train(length, step_seconds, start=0, spent=0.0, stop=None):
         run.gathers += 1
         return [value]
 
-    for done in length.steps(plugin, start, {}):
+    for done in length.iterate_steps(plugin, start, {}):
         optimizer.step()
         scheduler.step()
         run.steps, run.seconds = done + 1, run.seconds + step_seconds(done)
         run.rates += scheduler.get_last_lr()
-        length.update(run.steps, meter, gather)
+        length.update_total_steps(run.steps, meter, gather)
         if length.should_validate(run.steps):
             run.validations.append(run.steps)
         if run.steps == stop:

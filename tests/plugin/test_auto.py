@@ -24,7 +24,7 @@ from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.codec_costs import METHODS
 from hf_decentral.timing.measured import ClusterProfile, ModelWorkload, read_cluster_file, write_cluster_file
 from hf_decentral.timing.prices import STEP_RATIOS
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 from tests.plugin.loops import WIDTH, Run, accelerator, mean, model, same
 from tests.processes import run
 from tests.scripts.launches import environment
@@ -421,7 +421,7 @@ def _choose_among(settings: dict[str, Any], measured: ClusterProfile) -> auto.Au
         model=model,
         order=result.order,
         delay=result.delay,
-        transport=Memory(4),
+        transport=InMemoryTransport(4),
     )
     trial = StepTimingTrial(optimizer, None, lambda trial: None)
     return chooser._pick_best_topology(measured, trial)

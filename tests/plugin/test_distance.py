@@ -22,7 +22,7 @@ def distances(rank):
     model, optimizer = accelerator.prepare(model, plugin.optimizer(model, "adam"))
     model(torch.randn(32, 300)).square().mean().backward()
     optimizer.step()
-    plugin.handles[0].finish()
+    plugin.handles[0].finish_exchange()
     with patch.object(dist, "all_reduce", wraps=dist.all_reduce) as spy:
         estimate = estimate_distance(plugin)
     reduced = sum(call.args[0].nbytes for call in spy.call_args_list)

@@ -67,7 +67,7 @@ def _patched(rank, options, scenarios, folder):
     logging.getLogger("hf_decentral").addHandler(log)
     for scenario in scenarios:
         value = scenario(folder / scenario.__name__)
-        patches.finish()
+        patches.finish_run()
         results[scenario] = value, " ".join(record.getMessage() for record in log.buffer)
         log.flush()
     return results

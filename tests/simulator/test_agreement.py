@@ -74,7 +74,7 @@ def one_worker(worker: int, topology: str, whole: bool) -> dict[str, Any]:
             loss.backward()
             gossip(optimizer).loss = loss.detach()[None]
             optimizer.step()
-        gossip(optimizer).finish()
+        gossip(optimizer).finish_exchange()
         values[name] = (
             {k: p.detach().clone() for k, p in model.named_parameters()},
             gossip(optimizer).sent_bytes,
@@ -96,7 +96,7 @@ def test_processes_end_where_the_simulator_does(topology: str, whole: bool):
         for _ in range(STEPS):
             simulation.step()
         assert (simulation.skipped == 0) == whole
-        simulation.handle.finish()
+        simulation.handle.finish_exchange()
         for w in range(WORKERS):
             params: dict[str, Tensor] = there[w][name][0]
             for key, result in params.items():

@@ -12,7 +12,7 @@ from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import Problem, problems
 from hf_decentral.simulator.lockstep import LockstepSimulation
-from hf_decentral.simulator.members import MembershipSchedule
+from hf_decentral.simulator.members import Members
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.simulator.shards import split_samples
 
@@ -203,9 +203,7 @@ def test_bytes_are_those_of_the_rounds():
 
 
 def test_who_joins_begins_with_the_mean_of_its_neighbours():
-    setup = SimulationSettings(
-        problem(), plain(lr=0.0), "ring", 5, 2, members=MembershipSchedule(5, joins={2: 1})
-    )
+    setup = SimulationSettings(problem(), plain(lr=0.0), "ring", 5, 2, members=Members(5, joins={2: 1}))
     simulation = LockstepSimulation(setup)
     x = simulation.params["x"].data
     x.copy_(torch.randn_like(x))

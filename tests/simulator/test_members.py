@@ -7,7 +7,7 @@ import torch
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
-from hf_decentral.simulator.members import MembershipSchedule, find_donors, find_neighbours
+from hf_decentral.simulator.members import Members, find_donors, find_neighbours
 from hf_decentral.timing.clock import Clock, RoundTraffic
 from hf_decentral.timing.cluster import Cluster
 
@@ -22,7 +22,7 @@ def test_the_neighbours_of_all_rounds_of_a_period():
 
 
 def test_who_is_absent_when():
-    members = MembershipSchedule(6, deaths={0: 5, 1: 5, 2: 9}, joins={1: 7, 2: 3, 4: 2})
+    members = Members(6, deaths={0: 5, 1: 5, 2: 9}, joins={1: 7, 2: 3, 4: 2})
     results = {time: sorted(members.get_absent_workers(time)) for time in (0, 2, 3, 5, 7, 9)}
     assert results == {0: [2, 4], 2: [2], 3: [], 5: [0, 1], 7: [0], 9: [0, 2]}
     assert members.change_times == (2, 3, 5, 7, 9)
@@ -32,7 +32,7 @@ def test_who_is_absent_when():
 @pytest.mark.parametrize("name", [name for name, entry in topology.TABLE.items() if entry.serves(6)])
 def test_the_rounds_of_those_who_are_there_keep_their_mean(name: str):
     whole = topology.build(name, 6)
-    members = MembershipSchedule(6, deaths={0: 4}, joins={5: 2, 0: 9})
+    members = Members(6, deaths={0: 4}, joins={5: 2, 0: 9})
     present = members.restrict_to_live_workers(whole)
     for step in range(12):
         matrix, absent = present(step).matrix(), members.get_absent_workers(step)
@@ -49,7 +49,7 @@ def test_the_rounds_of_those_who_are_there_keep_their_mean(name: str):
 
 def test_nothing_changes_where_nobody_comes_or_goes():
     ring = topology.build("ring", 4)
-    assert MembershipSchedule(4).restrict_to_live_workers(ring) is ring
+    assert Members(4).restrict_to_live_workers(ring) is ring
 
 
 def test_from_whom_a_worker_that_joins_takes_its_parameters():
@@ -61,7 +61,7 @@ def test_from_whom_a_worker_that_joins_takes_its_parameters():
 
 
 def test_a_clock_of_a_run_in_which_the_slowest_dies():
-    members, ring = MembershipSchedule(5, deaths={3: 10}), topology.build("ring", 5)
+    members, ring = Members(5, deaths={3: 10}), topology.build("ring", 5)
     present, clock = members.restrict_to_live_workers(ring), Clock(Cluster("1", slow={3: 4.0}), 5)
     for step in range(20):
         clock.advance(
@@ -77,22 +77,22 @@ def test_a_clock_of_a_run_in_which_the_slowest_dies():
 )
 def test_invalid_arguments_are_rejected(wrong: dict):
     with pytest.raises(SettingsError):
-        MembershipSchedule(4, **wrong)
+        Members(4, **wrong)
 
 
 def test_rounds_come_at_whole_steps_that_are_known():
     ring = topology.build("ring", 4)
     for wrong in ({"joins": {3: 20.5}}, {"deaths": {3: 0.5}}):
         with pytest.raises(SettingsError, match="whole numbers of steps"):
-            MembershipSchedule(4, **wrong).restrict_to_live_workers(ring)
-    MembershipSchedule(4, joins={3: 20.5})  # in seconds, where there is no global step
+            Members(4, **wrong).restrict_to_live_workers(ring)
+    Members(4, joins={3: 20.5})  # in seconds, where there is no global step
     with pytest.raises(SettingsError, match="consensus distance"):
-        MembershipSchedule(4, deaths={3: 2}).restrict_to_live_workers(topology.above(0.1, ring))
+        Members(4, deaths={3: 2}).restrict_to_live_workers(topology.above(0.1, ring))
 
 
 def test_at_least_one_worker_must_be_present():
     with pytest.raises(TopologyError):
-        MembershipSchedule(2, deaths={0: 3, 1: 5})
+        Members(2, deaths={0: 3, 1: 5})
     with pytest.raises(TopologyError):
-        MembershipSchedule(2, joins={0: 3, 1: 5})
-    MembershipSchedule(2, deaths={0: 5}, joins={1: 4})
+        Members(2, joins={0: 3, 1: 5})
+    Members(2, deaths={0: 5}, joins={1: 4})

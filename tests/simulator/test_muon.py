@@ -14,7 +14,7 @@ from hf_decentral import decentralize, gossip
 from hf_decentral.optimizers import table
 from hf_decentral.simulator import per_worker
 from hf_decentral.topology import build
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 WORKERS, STEPS, RATE, DECAY, MU = 6, 12, 0.05, 0.3, 0.95
 Array = np.ndarray
@@ -53,7 +53,7 @@ def test_decentralized_muon(topology: str, shape: tuple[int, int]) -> None:
     optimizer = per_worker.build_stacked_optimizer(
         params, model, lambda each: table.build("muon", each, lr=RATE, weight_decay=DECAY, momentum=MU)
     )
-    decentralize(optimizer, topology, transport=Memory(WORKERS))
+    decentralize(optimizer, topology, transport=InMemoryTransport(WORKERS))
     for _ in range(STEPS):
         now = params["weight"].detach().numpy()
         params["weight"].grad = torch.from_numpy(curvature * (now - target))

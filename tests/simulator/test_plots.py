@@ -25,7 +25,7 @@ from hf_decentral.simulator.tables import (
 
 
 def run(algorithm: str = "dpsgd", topology: str = "ring", seed: int = 0, **more: Any) -> dict[str, Any]:
-    """A run of three points whose loss halves at each, as ``Run.as_dict()`` has it."""
+    """A run of three points whose loss halves at each, as ``SimulationResult.as_dict()`` has it."""
     losses = more.pop("losses", (4.0, 2.0, 1.0))
     sent = more.pop("sent", 1000.0)
     consensus = more.pop("consensus", None)  # left out, so that fewer pictures are drawn

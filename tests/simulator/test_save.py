@@ -16,14 +16,14 @@ from torch import nn
 from hf_decentral import simulate
 from hf_decentral.errors import CheckpointError
 from hf_decentral.optimizers import algorithms
-from hf_decentral.simulator import Run, problems
+from hf_decentral.simulator import SimulationResult, problems
 from hf_decentral.simulator.save import SimulationCheckpoint, defer_interrupt
 from hf_decentral.timing import Cluster
 
 STEPS = 14
 
 
-def stopped(path: Path, at: int, problem: Any, *names: Any, **settings: Any) -> Run:
+def stopped(path: Path, at: int, problem: Any, *names: Any, **settings: Any) -> SimulationResult:
     """The run, stopped once by a Ctrl-C."""
 
     def interrupt(done: int) -> None:

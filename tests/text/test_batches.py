@@ -18,14 +18,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.text import TokenBatches, encode, lengths, load_pairs, load_vocabulary
+from hf_decentral.text import TokenBatches, encode, get_token_counts, load_pairs, load_vocabulary
 from hf_decentral.text.batches import (
     ContextBatches,
     StreamBatches,
     make_validation_batches,
     read_validation_tokens,
 )
-from hf_decentral.text.corpus import Corpus, resolve
+from hf_decentral.text.corpus import Corpus, open_corpus
 from tests.text.test_packing import Bytes
 
 
@@ -269,7 +269,7 @@ def test_real_pairs_in_a_loader(real: dict[str, Path]) -> None:
     pairs = load_pairs("en", "de", **real, limit=2_000)
     vocabulary = load_vocabulary(pairs["train"], 1_000)
     train = encode(pairs["train"], vocabulary, max_source_length=128, max_target_length=128)
-    sizes = lengths(train)
+    sizes = get_token_counts(train)
     collate = transformers.DataCollatorForSeq2Seq(vocabulary)
     targets, filled, steps = 0, 0, []
     for worker in range(4):
@@ -296,7 +296,7 @@ def test_fractional_batches_keep_the_global_batch(tmp_path, streaming, total, wo
 
     def reader(worker):
         if streaming:
-            return StreamBatches(resolve(str(tmp_path), "text"), Bytes(), 0.1, (size, 4), worker, workers)
+            return StreamBatches(open_corpus(str(tmp_path), "text"), Bytes(), 0.1, (size, 4), worker, workers)
         return ContextBatches(row(25), 4, size, worker=worker, workers=workers)
 
     readers = [reader(worker) for worker in range(workers)]

@@ -111,29 +111,29 @@ def test_a_torn_archive_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize("dataset", ["./nothing", "/no/such/folder", "nothing.jsonl", "a/b/c"])
 def test_missing_paths(dataset: str) -> None:
     with pytest.raises(DataError, match=f"folder '{dataset}'"):
-        corpus.resolve(dataset)
+        corpus.open_corpus(dataset)
 
 
 def test_unknown_endings_and_empty_folders(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="holds no text"):
-        corpus.resolve(str(tmp_path))
+        corpus.open_corpus(str(tmp_path))
     write(tmp_path / "a.pdf", b"x")
     with pytest.raises(DataError, match=r"a\.pdf.*extension"):
-        corpus.resolve(str(tmp_path / "a.pdf"))
+        corpus.open_corpus(str(tmp_path / "a.pdf"))
 
 
 def test_an_unknown_name_on_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
     datasets = pytest.importorskip("datasets")
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
     with pytest.raises(DataError, match="cannot be loaded"):
-        corpus.resolve("nobody-at-all/no-such-dataset")
+        corpus.open_corpus("nobody-at-all/no-such-dataset")
 
 
 def test_a_folder_uses_its_own_validation_file(tmp_path: Path) -> None:
     write(tmp_path / "train.jsonl", lines(*(f"train {k}" for k in range(50))))
     write(tmp_path / "valid.jsonl", lines("held out"))
     write(tmp_path / "test.jsonl", lines("never read"))
-    settings = corpus.resolve(str(tmp_path))
+    settings = corpus.open_corpus(str(tmp_path))
     assert [text for _, text in settings.iter_train_documents(0.1)] == [f"train {k}" for k in range(50)]
     assert list(settings.iter_valid_documents(0.1)) == ["held out"]
 
@@ -142,14 +142,14 @@ def test_names_that_only_begin_like_a_split_are_trained_on(tmp_path: Path) -> No
     write(tmp_path / "test-drive.txt", "a")
     write(tmp_path / "validity.txt", "b")
     write(tmp_path / "validation-00000-of-00001.txt", "c")
-    settings = corpus.resolve(str(tmp_path))
+    settings = corpus.open_corpus(str(tmp_path))
     assert [text for _, text in settings.iter_train_documents(0.5)] == ["a", "b"]
     assert list(settings.iter_valid_documents(0.5)) == ["c"]
 
 
 def test_the_split_by_position_is_disjoint_and_complete_and_can_be_entered_anywhere(tmp_path: Path) -> None:
     texts = [f"document {k}" for k in range(103)]
-    settings = corpus.resolve(str(write(tmp_path / "a.jsonl", lines(*texts))))
+    settings = corpus.open_corpus(str(write(tmp_path / "a.jsonl", lines(*texts))))
     train = list(settings.iter_train_documents(0.05))
     valid = list(settings.iter_valid_documents(0.05))
     assert sorted([text for _, text in train] + valid) == sorted(texts)
@@ -165,25 +165,25 @@ def test_a_share_that_leaves_nothing(fraction: float) -> None:
 
 def test_the_fingerprint_follows_the_text(tmp_path: Path) -> None:
     path = write(tmp_path / "a.txt", "one")
-    before = corpus.resolve(str(path)).fingerprint
-    assert corpus.resolve(str(path)).fingerprint == before
+    before = corpus.open_corpus(str(path)).fingerprint
+    assert corpus.open_corpus(str(path)).fingerprint == before
     write(path, "two, longer")
-    assert corpus.resolve(str(path)).fingerprint != before
+    assert corpus.open_corpus(str(path)).fingerprint != before
 
 
 def test_a_saved_dataset(tmp_path: Path) -> None:
     datasets = pytest.importorskip("datasets")
     rows = datasets.Dataset.from_dict({"text": ["a", None, "b", "c"]})
     rows.save_to_disk(str(tmp_path / "saved"))
-    settings = corpus.resolve(str(tmp_path / "saved"))
+    settings = corpus.open_corpus(str(tmp_path / "saved"))
     assert [text for _, text in settings.iter_train_documents(0.25)] == ["a", "", "c"]
     assert list(settings.iter_valid_documents(0.25)) == ["b"]
     with pytest.raises(DataError, match="no column 'body'"):
-        corpus.resolve(str(tmp_path / "saved"), "body")
+        corpus.open_corpus(str(tmp_path / "saved"), "body")
 
 
 def test_the_text_of_the_package_is_there() -> None:
-    settings = corpus.resolve(None)
+    settings = corpus.open_corpus(None)
     assert sum(len(text) for _, text in settings.iter_train_documents(0.05)) > 300_000
     assert (corpus.TINY.parent / "NOTICE.md").exists()
 
@@ -191,7 +191,7 @@ def test_the_text_of_the_package_is_there() -> None:
 @pytest.mark.parametrize(("end", "encoding"), [("\r\n", "utf-8-sig"), ("\r", "utf-8"), ("\r\n", "utf-16")])
 def test_line_ends_and_encodings_give_the_same_text(tmp_path: Path, end: str, encoding: str) -> None:
     path = write(tmp_path / "A.TXT", f"Schön.{end}A heron waits.{end}".encode(encoding))
-    assert list(corpus.resolve(str(path)).documents(0)) == ["Schön.\nA heron waits."]
+    assert list(corpus.open_corpus(str(path)).documents(0)) == ["Schön.\nA heron waits."]
 
 
 @pytest.mark.parametrize(
@@ -202,7 +202,7 @@ def test_splits_are_told_by_name_and_logged(tmp_path: Path, caplog, pattern: str
         write(tmp_path / pattern.format(split), split)
     write(tmp_path / ".ipynb_checkpoints" / "a.txt", "hidden")
     with caplog.at_level("INFO", logger="hf_decentral.text"):
-        found = corpus.resolve(str(tmp_path))
+        found = corpus.open_corpus(str(tmp_path))
     assert (list(found.documents(0)), list(found.iter_valid_documents(0.1))) == (["train"], ["valid"])
     assert f"validation: {pattern.format('valid')}; unused: {pattern.format('test')}" in caplog.text
 
@@ -210,7 +210,7 @@ def test_splits_are_told_by_name_and_logged(tmp_path: Path, caplog, pattern: str
 def test_titles_that_mention_a_split_are_trained_on_with_a_warning(tmp_path: Path, caplog) -> None:
     write(tmp_path / "night-train.txt", "a")
     write(tmp_path / "turing-test.txt", "b")
-    assert list(corpus.resolve(str(tmp_path)).documents(0)) == ["a", "b"]
+    assert list(corpus.open_corpus(str(tmp_path)).documents(0)) == ["a", "b"]
     assert "turing-test.txt: used for training" in caplog.text
 
 
@@ -218,9 +218,9 @@ def test_tables_are_read_where_a_folder_has_no_other_text(tmp_path: Path) -> Non
     write(tmp_path / "a.csv", 'Text\r\n"one,\r\n\r\ntwo"\r\nNone\r\n')
     write(tmp_path / "b.json", '[{"text": "half \\ud83d"}]')
     readme = write(tmp_path / "README.txt", "about")
-    assert list(corpus.resolve(str(tmp_path)).documents(0)) == ["one,\n\ntwo", "None", "half \ufffd"]
+    assert list(corpus.open_corpus(str(tmp_path)).documents(0)) == ["one,\n\ntwo", "None", "half \ufffd"]
     readme.rename(tmp_path / "book.txt")
-    assert list(corpus.resolve(str(tmp_path)).documents(0)) == ["about"]
+    assert list(corpus.open_corpus(str(tmp_path)).documents(0)) == ["about"]
 
 
 def test_markdown_is_read_beside_text_and_skipped_files_are_named(tmp_path: Path, caplog) -> None:
@@ -230,14 +230,14 @@ def test_markdown_is_read_beside_text_and_skipped_files_are_named(tmp_path: Path
     write(tmp_path / "d.pdf", "x")
     write(tmp_path / "README.md", "about")
     texts = ["The river runs past the mill.", "# Herons\nA heron waits there."]
-    assert list(corpus.resolve(str(tmp_path)).documents(0)) == texts
+    assert list(corpus.open_corpus(str(tmp_path)).documents(0)) == texts
     assert "c.csv, d.pdf: not read" in caplog.text and "README" not in caplog.text
-    assert list(corpus.resolve(str(heron)).documents(0)) == texts[1:]
+    assert list(corpus.open_corpus(str(heron)).documents(0)) == texts[1:]
     (tmp_path / "a.txt").unlink()
-    assert list(corpus.resolve(str(tmp_path)).documents(0)) == ["A swan passes."]
+    assert list(corpus.open_corpus(str(tmp_path)).documents(0)) == ["A swan passes."]
     assert "b.md, d.pdf: not read" in caplog.text
     (tmp_path / "c.csv").unlink()
-    assert list(corpus.resolve(str(tmp_path)).documents(0)) == texts[1:]
+    assert list(corpus.open_corpus(str(tmp_path)).documents(0)) == texts[1:]
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ def test_markdown_is_read_beside_text_and_skipped_files_are_named(tmp_path: Path
 def test_a_blank_file_in_a_folder_is_skipped_with_one_warning(tmp_path: Path, caplog, name, content) -> None:
     write(tmp_path / "a.txt", "The river runs past the mill.\n")
     write(tmp_path / name, content)
-    found = corpus.resolve(str(tmp_path))
+    found = corpus.open_corpus(str(tmp_path))
     assert list(found.documents(0)) == list(found.documents(0)) == ["The river runs past the mill."]
     assert found.held_out is None and caplog.text.count(f"{name}: no text, skipped") == 1
 
@@ -258,4 +258,4 @@ def test_validation_text_never_replaces_blank_training_text(tmp_path: Path, spac
     write(tmp_path / "train.txt", " " * spaces)
     write(tmp_path / "valid.txt", "held out")
     with pytest.raises(DataError, match="holds no text"):
-        list(corpus.resolve(str(tmp_path)).documents(0))
+        list(corpus.open_corpus(str(tmp_path)).documents(0))

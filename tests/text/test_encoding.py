@@ -12,7 +12,14 @@ import pytest
 import transformers
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.text import encode, language_id, lengths, load_pairs, load_vocabulary, set_languages
+from hf_decentral.text import (
+    encode,
+    get_language_id,
+    get_token_counts,
+    load_pairs,
+    load_vocabulary,
+    set_languages,
+)
 
 PIECES = [("<s>", 0.0), ("<pad>", 0.0), ("</s>", 0.0), ("<unk>", 0.0), ("\u2581", -2.0)]
 PIECES += [(letter, -3.0) for letter in "abcdefghijklmnopqrstuvwxyz"]
@@ -42,16 +49,16 @@ def test_it_is_what_the_tokenizer_gives(vocabulary: Any, tiny: Any) -> None:
     for row, text in zip(result, tiny["test"], strict=True):
         wanted = vocabulary(text["source"], text_target=text["target"])
         assert row == dict(wanted)
-    sizes = lengths(result)
+    sizes = get_token_counts(result)
     assert sizes.shape == (len(result), 2) and sizes.dtype == np.int64
     assert sizes.tolist() == [[len(row["input_ids"]), len(row["labels"])] for row in result]
     chosen = result.select([3, 1])
-    assert lengths(chosen).tolist() == sizes[[3, 1]].tolist()
+    assert get_token_counts(chosen).tolist() == sizes[[3, 1]].tolist()
 
 
 def test_blank_and_empty(vocabulary: Any) -> None:
     assert encode(pairs(("", "")), vocabulary)[0] == {"input_ids": [1], "attention_mask": [1], "labels": [1]}
-    assert lengths(encode(pairs(("a", "b")), vocabulary).select([])).shape == (0, 2)
+    assert get_token_counts(encode(pairs(("a", "b")), vocabulary).select([])).shape == (0, 2)
 
 
 def test_long_sentences_are_cut_before_their_eos_and_counted(
@@ -60,7 +67,7 @@ def test_long_sentences_are_cut_before_their_eos_and_counted(
     rows = pairs(("a b c d e f", "x"), ("a", "u v w x y z"), ("a b c d e f", "u v w x y z"), ("a", "x"))
     with caplog.at_level(logging.WARNING, logger="hf_decentral"):
         result = encode(rows, vocabulary, max_source_length=4, max_target_length=3)
-    assert lengths(result).tolist() == [[4, 3], [2, 3], [4, 3], [2, 3]]  # "x" just fits
+    assert get_token_counts(result).tolist() == [[4, 3], [2, 3], [4, 3], [2, 3]]  # "x" just fits
     whole = vocabulary("a b c d e f")["input_ids"]
     assert (
         result[0]["input_ids"] == [*whole[:3], vocabulary.eos_token_id]
@@ -92,7 +99,7 @@ def test_a_second_run_finds_the_first_ones_result(real: dict[str, Path], tmp_pat
         again = encode(loaded, tokenizer, max_source_length=20)
         assert again.cache_files == first.cache_files and again.to_dict() == first.to_dict()
     other = encode(loaded, vocabulary, max_source_length=10)
-    assert other.cache_files != first.cache_files and lengths(other)[:, 0].max() == 10
+    assert other.cache_files != first.cache_files and get_token_counts(other)[:, 0].max() == 10
 
 
 @pytest.mark.parametrize(("make", "german"), [(mbart, "de_DE"), (mbart50, "de_DE"), (nllb, "deu_Latn")])
@@ -103,7 +110,7 @@ def test_multilingual_tokenizers_are_told_their_languages(make: Any, german: str
     codes = tokenizer.convert_tokens_to_ids([german, english])
     assert codes[0] in result[0]["input_ids"] and codes[1] not in result[0]["input_ids"]
     assert codes[1] in result[0]["labels"] and codes[0] not in result[0]["labels"]
-    assert language_id(tokenizer, english) == codes[1]
+    assert get_language_id(tokenizer, english) == codes[1]
     # The other way round is another result, with the same tokenizer.
     turned = encode(pairs(("ab", "cd")), tokenizer, source_lang=english, target_lang=german)
     assert codes[1] in turned[0]["input_ids"] and codes[0] in turned[0]["labels"]
@@ -116,7 +123,7 @@ def test_multilingual_tokenizers_are_told_their_languages(make: Any, german: str
         source_lang=german,
         target_lang=english,
     )
-    assert lengths(short).tolist() == [[5, 4]]
+    assert get_token_counts(short).tolist() == [[5, 4]]
     assert {codes[0], tokenizer.eos_token_id} < set(short[0]["input_ids"])
     assert {codes[1], tokenizer.eos_token_id} < set(short[0]["labels"])
 
@@ -144,4 +151,4 @@ def test_an_unknown_language_lists_near_ones(make: Any, language: str, near: str
 def test_other_tokenizers_need_no_language(vocabulary: Any) -> None:
     result = encode(pairs(("a", "b")), vocabulary, source_lang="en", target_lang="de")
     assert result[0]["input_ids"] == vocabulary("a")["input_ids"]
-    assert language_id(vocabulary, "de") is None
+    assert get_language_id(vocabulary, "de") is None

@@ -65,7 +65,8 @@ def worker(rank, queue):
     told = {}
     for name in options:
         metric = evaluate.load(
-            get_metric_script_path(name), num_process=3, process_id=rank, experiment_id="three", cache_dir=given["cache"]
+            get_metric_script_path(name), num_process=3, process_id=rank,
+            experiment_id="three", cache_dir=given["cache"]
         )
         told[name] = metric.compute(**mine, **options[name])
     queue.put((rank, told))

@@ -219,7 +219,9 @@ def test_caches_of_the_earlier_reader_are_not_served(tmp_path: Path, caplog) -> 
     released = f"{path.resolve()} text {[('.', path.stat().st_size, path.stat().st_mtime_ns)]}"
     misread = corpus.Corpus("a", released, lambda skip: iter([text]))
     assert 13 in packing.tokenize_and_cache_corpus(misread, Bytes(), 0.05, cache).train
-    assert 13 not in packing.tokenize_and_cache_corpus(corpus.resolve(str(path)), Bytes(), 0.05, cache).train
+    assert (
+        13 not in packing.tokenize_and_cache_corpus(corpus.open_corpus(str(path)), Bytes(), 0.05, cache).train
+    )
     earlier = tokenizers.load_tokenizer("bpe:300", misread, 0.05, cache)
     assert load_text(str(path), "bpe:300", cache_dir=cache).tokenizer.get_vocab() != earlier.get_vocab()
     assert f"--tokenizer {earlier.name_or_path}" in caplog.text

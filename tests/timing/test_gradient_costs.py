@@ -10,7 +10,7 @@ import torch
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine.reduction import QuantizedReducer
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.candidates import CandidateConfig, estimate_quantizer_cost
+from hf_decentral.timing.candidates import Candidate, estimate_quantizer_cost
 from hf_decentral.timing.codec_costs import measure_quantizer_costs
 from hf_decentral.timing.measured import CompressionCost, read_cluster_file, write_cluster_file
 from hf_decentral.timing.planning import choose, plan
@@ -35,7 +35,7 @@ def test_predicted_bytes_are_those_of_the_messages(code):
     reduction = QuantizedReducer(shapes, QUANTIZED[code], WorkerPosition(0, 4), CPU)
     messages = sum(next(reduction.iter_collectives(piece, flat)).tensor.nbytes for piece in reduction.chunks)
     measured = cluster(shapes=SHAPES, parameter_bytes=sum(g.nbytes for g in flat.values()))
-    [row] = predict_candidates(measured, [CandidateConfig("allreduce", code)], interval=False)
+    [row] = predict_candidates(measured, [Candidate("allreduce", code)], interval=False)
     assert row.sent_bytes == pytest.approx(2 * 3 / 4 * messages)
 
 

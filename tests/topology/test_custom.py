@@ -16,7 +16,7 @@ from hf_decentral import decentralize
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.topology import Topology, build, custom, every, from_graph, rounds, spectrum, then, without
 from hf_decentral.topology.spectrum import spectral_radius
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 RING = build("ring", 6)(0).matrix()
 PAIRS = [round.matrix() for round in build("base_graph", 4).rounds()]
@@ -119,12 +119,14 @@ def test_push_sum_needs_only_columns_to_sum_to_one() -> None:
 def test_a_plain_average_refuses_weights_for_push_sum() -> None:
     p = torch.nn.Parameter(torch.zeros(3, 2))
     with pytest.raises(SettingsError, match="weights for push-sum"):
-        decentralize(torch.optim.SGD([p], lr=0.1), custom(PUSHED, push=True), transport=Memory(3))
+        decentralize(torch.optim.SGD([p], lr=0.1), custom(PUSHED, push=True), transport=InMemoryTransport(3))
 
 
 def test_it_averages() -> None:
     p = torch.nn.Parameter(torch.zeros(6, 3, dtype=torch.float64))
-    optimizer = decentralize(torch.optim.SGD([p], lr=0.1), custom(RING), order="atc", transport=Memory(6))
+    optimizer = decentralize(
+        torch.optim.SGD([p], lr=0.1), custom(RING), order="atc", transport=InMemoryTransport(6)
+    )
     begin = torch.arange(18.0, dtype=torch.float64).reshape(6, 3).square()
     with torch.no_grad():
         p.copy_(begin)

@@ -11,7 +11,7 @@ from hf_decentral import decentralize
 from hf_decentral.errors import SettingsError
 from hf_decentral.topology import build, every, spectrum
 from hf_decentral.topology.base import draw_permutation
-from hf_decentral.transport import Memory
+from hf_decentral.transport import InMemoryTransport
 
 
 def test_a_draw_is_this_one_for_ever() -> None:
@@ -73,4 +73,6 @@ def test_methods_that_remember_rounds_refuse_them(name: str) -> None:
     p = torch.nn.Parameter(torch.zeros(4, 3))
     for topology in (build(name, 4), every(2, build(name, 4))):
         with pytest.raises(SettingsError, match="repeat"):
-            decentralize(torch.optim.SGD([p], lr=0.1), topology, averaging="top_k", transport=Memory(4))
+            decentralize(
+                torch.optim.SGD([p], lr=0.1), topology, averaging="top_k", transport=InMemoryTransport(4)
+            )

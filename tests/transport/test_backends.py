@@ -16,7 +16,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.groups import TransportGroups, add_gloo_backend
 from hf_decentral.transport.layout import ShardLayout, destroy_group
-from hf_decentral.transport.processes import Processes, get_backend, get_comm_device
+from hf_decentral.transport.processes import ProcessTransport, get_backend, get_comm_device
 from tests.processes import run
 
 CPU, CUDA, XPU = torch.device("cpu"), torch.device("cuda", 1), torch.device("xpu", 0)
@@ -47,7 +47,7 @@ def test_a_real_group():
 
 def _without_a_cpu_backend(rank):
     assert add_gloo_backend() is None
-    transport = Processes(20)
+    transport = ProcessTransport(20)
     dist.get_backend_config = lambda group=None: "cuda:nccl"
     assert add_gloo_backend() == "cpu:gloo,cuda:nccl"
     os.environ["GLOO_SOCKET_IFNAME"] = "nowhere0"
@@ -64,7 +64,7 @@ def _released(rank):
     process, kept, counts = psutil.Process(), [], []
     for averaging in ("plain", "int4", "plain", "int4"):
         groups = TransportGroups.open(ShardLayout.from_mesh(None), timedelta(seconds=20))
-        transport = Processes(20, groups=groups)
+        transport = ProcessTransport(20, groups=groups)
         del groups
         optimizer = torch.optim.SGD(torch.nn.Linear(8, 8).parameters())
         decentralize(optimizer, "ring", averaging=averaging, transport=transport).step()

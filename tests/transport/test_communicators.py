@@ -16,7 +16,7 @@ from hf_decentral import decentralize, gossip
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.errors import MismatchError
-from hf_decentral.transport import Processes
+from hf_decentral.transport import ProcessTransport
 from tests.launch.rig import Machines, needs_namespaces
 from tests.processes import run
 from tests.streams import stand_in_gpu
@@ -74,12 +74,12 @@ def everything(rank):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))["replicate"]
 
     def average_shards():
-        transport = Processes(60, mesh, rounds=False)
+        transport = ProcessTransport(60, mesh, rounds=False)
         means.append(transport.average_(torch.tensor([float(rank)])).tolist() + transport.gather_shards(rank))
 
     results["sharded"] = count_communicators(average_shards), means[0]
     with stand_in_gpu(), pytest.raises(MismatchError) as refusal:
-        Processes(60).average_(torch.ones(7 if rank else 5))
+        ProcessTransport(60).average_(torch.ones(7 if rank else 5))
     return results | {"mismatch": str(refusal.value)}
 
 

@@ -17,7 +17,7 @@ from hf_decentral.engine import attach
 from hf_decentral.engine import step as gossip_step
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError
-from hf_decentral.transport import Processes, background, collectives
+from hf_decentral.transport import ProcessTransport, background, collectives
 from tests.processes import run
 from tests.streams import COLLECTIVE_SECONDS, Gpu, Stream, stand_in_gpu
 
@@ -115,7 +115,7 @@ def billion(topology, **options):
 
 def blocking_calls():
     with stand_in_gpu() as gpu:
-        transport = Processes(60)
+        transport = ProcessTransport(60)
         transport.average_(transport.broadcast_(torch.ones(3)))
     return len(gpu.host_waits)
 
@@ -123,7 +123,7 @@ def blocking_calls():
 def offloaded(*case):
     """Train with CPU tensors where the backend is NCCL plus gloo."""
     with stand_in_gpu():
-        transport = Processes(60)
+        transport = ProcessTransport(60)
     return train(nullcontext, *case, transport=transport)[0]
 
 

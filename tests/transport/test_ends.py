@@ -11,12 +11,12 @@ import torch.distributed as dist
 
 from hf_decentral import topology
 from hf_decentral.errors import LaunchError, PeerLost
-from hf_decentral.transport import Processes, Send
+from hf_decentral.transport import ProcessTransport, Send
 from tests.processes import run
 
 
 def in_a_hurry(worker: int) -> list[tuple[float, str]]:
-    transport = Processes(deadline_seconds=60)
+    transport = ProcessTransport(deadline_seconds=60)
     store = dist.distributed_c10d._get_default_store()
     if worker == 1:  # it lives, and sends nothing
         store.wait(["given up"])
@@ -47,7 +47,7 @@ def test_a_shortened_deadline_ends_the_waits() -> None:
 
 
 def forks(worker: int) -> tuple[list[str], float]:
-    transport = Processes(deadline_seconds=60)
+    transport = ProcessTransport(deadline_seconds=60)
     request = Send(next(iter(topology.build("ring", 2).rounds())), torch.full((1, 10), float(worker)))
     pending, behind = transport.start(request, 1, 0), transport.run_in_background(lambda: None)
     behind()

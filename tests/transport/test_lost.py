@@ -13,7 +13,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import PeerLost
-from hf_decentral.transport import Processes
+from hf_decentral.transport import ProcessTransport
 from tests.processes import outcomes, run
 
 
@@ -71,7 +71,7 @@ def test_a_slow_worker_is_named_when_the_deadline_has_passed() -> None:
 
 def lose_a_shard(rank: int) -> str:
     mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("replicate", "shard"))
-    wire = Processes(20, mesh["replicate"])
+    wire = ProcessTransport(20, mesh["replicate"])
     if rank:
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(PeerLost) as lost:
@@ -91,7 +91,7 @@ def many_rounds(worker: int, topology: str) -> float:
     for _ in range(101):
         x.grad = torch.zeros(64)
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return float(x.detach().sub(3.0).abs().max())
 
 
@@ -111,7 +111,7 @@ def half(worker: int, dtype: torch.dtype) -> torch.Tensor:
     for _ in range(200):
         x.grad = torch.zeros_like(x)
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return x.detach()
 
 

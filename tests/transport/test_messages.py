@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 from hf_decentral.errors import MismatchError
-from hf_decentral.transport import Processes
+from hf_decentral.transport import ProcessTransport
 from hf_decentral.transport.messages import decode, encode, gather
 from tests.processes import run
 
@@ -85,7 +85,7 @@ def _gathers(rank):
         gather([message] if rank == 1 else 0)
     with pytest.raises(MismatchError, match=r"\(worker 2: 2010 bytes\)"):
         gather("x" * 1000 * rank, max_bytes=1500)
-    transport = Processes()
+    transport = ProcessTransport()
     with pytest.raises(MismatchError, match="worker 1: .*function"):  # nobody is lost
         transport.gather([message] if rank == 1 else 0)
     assert transport.gather(rank) == [0, 1, 2]

@@ -5,13 +5,13 @@ import torch
 import torch.distributed as dist
 
 from hf_decentral.errors import PeerLost
-from hf_decentral.transport import Processes
+from hf_decentral.transport import ProcessTransport
 from hf_decentral.transport.lost import is_connection_error
 from tests.processes import run
 
 
 def _fail(rank):
-    transport = Processes(20)
+    transport = ProcessTransport(20)
     with pytest.raises(RuntimeError) as unsupported:
         transport.average_(torch.zeros(2, dtype=torch.float8_e4m3fn))  # gloo cannot sum it
     with pytest.raises(RuntimeError) as sparse:

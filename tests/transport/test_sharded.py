@@ -15,7 +15,7 @@ from torch import Tensor
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, PeerLost
 from hf_decentral.topology import build
-from hf_decentral.transport import Memory, Processes, Send
+from hf_decentral.transport import InMemoryTransport, ProcessTransport, Send
 from hf_decentral.transport.background import BackgroundThread
 from tests import allocations
 from tests.processes import outcomes, run
@@ -55,13 +55,13 @@ def all_rounds(transport: Any, hosts: tuple[int, ...], payload_of: Callable[[Ten
 
 
 def one_worker(worker: int, hosts: tuple[int, ...]) -> list[Any]:
-    return all_rounds(Processes(20), hosts, lambda payload: payload[worker : worker + 1].clone())
+    return all_rounds(ProcessTransport(20), hosts, lambda payload: payload[worker : worker + 1].clone())
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_processes_give_the_values_and_bytes_of_the_simulator(layout: str) -> None:
     hosts = LAYOUTS[layout]
-    here = all_rounds(Memory(len(hosts)), hosts, lambda payload: payload)
+    here = all_rounds(InMemoryTransport(len(hosts)), hosts, lambda payload: payload)
     there = run(len(hosts), one_worker, hosts)
     for k, (dtype, length, step, expected, sent) in enumerate(here):
         close = {torch.float32: 1e-6, torch.float64: 1e-14, torch.bfloat16: 2e-2}[dtype]
@@ -93,7 +93,7 @@ def watched(worker: int, hosts: tuple[int, ...], length: int) -> dict[int, int]:
         return send(tensor, dst, group, tag, worker)
 
     dist.isend = counting  # type: ignore[assignment]
-    transport, topology = Processes(20), build("hierarchical", len(hosts), hosts)
+    transport, topology = ProcessTransport(20), build("hierarchical", len(hosts), hosts)
     transport.prepare(topology)
     transport.start(Send(topology(0), torch.ones(1, length)), 0, 0).result()
     assert transport.sent_bytes == sum(to.values())
@@ -122,7 +122,7 @@ def equal_half(worker: int, dtype: torch.dtype) -> Tensor:
     for _ in range(100):
         x.grad = torch.zeros_like(x)
         optimizer.step()
-    gossip(optimizer).combine()
+    gossip(optimizer).combine_weights()
     return x.detach()
 
 
@@ -150,7 +150,7 @@ def test_it_keeps_a_copy_and_a_shard_and_allocates_nothing_later() -> None:
 
 
 def collectives(worker: int, hosts: tuple[int, ...]) -> list[tuple[int, ...]]:
-    transport = Processes(20)
+    transport = ProcessTransport(20)
     transport.prepare(build("hierarchical", len(hosts), hosts))
     return sorted(transport._groups)
 
@@ -166,7 +166,7 @@ def test_groups_are_opened_only_where_a_collective_is_used() -> None:
 class Fault:
     """Ends, or makes late, a worker just before it posts the messages of one phase of a step."""
 
-    def __init__(self, transport: Processes, phase: int, step: int, act: Callable[[], None]) -> None:
+    def __init__(self, transport: ProcessTransport, phase: int, step: int, act: Callable[[], None]) -> None:
         self._post_messages = transport._post_messages
         self._address = (step, phase)
         self._act = act

@@ -96,8 +96,8 @@ def main(folder: str, slot: int, drill: dict[str, Any]) -> None:
     loss = trainer.evaluate(make_markov_dataset(_HELD_OUT, 1))["eval_loss"]
     trainer.save_model()
     reporter.send_event(
-        "finished", loss=loss, steps=trainer.state.global_step, checksum=compute_checksum(list(model.parameters())),
-        publishes=trainer.is_world_process_zero(),
+        "finished", loss=loss, steps=trainer.state.global_step,
+        checksum=compute_checksum(list(model.parameters())), publishes=trainer.is_world_process_zero(),
     )  # fmt: skip
 
 
