@@ -182,9 +182,8 @@ class HostGroup:
             [(peer, torch.zeros(1, dtype=torch.uint8)) for peer in self.peers] for _ in range(3)
         )
         works = self._next_barrier.pop(tag, None) or self.post_sends_and_receives(tag, first)
-        self._next_barrier[tag] = self.post_sends_and_receives(
-            tag, following
-        )  # before sending: then no peer has left yet
+        # Before sending: then no peer has left yet.
+        self._next_barrier[tag] = self.post_sends_and_receives(tag, following)
         self.finish(works + self.post_sends_and_receives(tag, outbox=own), timeout)
 
     def gather(self, tensor: Tensor) -> Job:

@@ -230,9 +230,8 @@ def _create_gossip_handle(
             "this order averages just before the forward pass, so it needs the model",
             "pass model=..., or choose order='awc'",
         )
-    reshard_fsdp_modules(
-        find_fsdp_modules(model)
-    )  # otherwise the model holds other tensors than the optimizer
+    # Otherwise the model holds other tensors than the optimizer.
+    reshard_fsdp_modules(find_fsdp_modules(model))
     for rule in find_unused_rules(model, plan.rules):
         raise SettingsError(
             f"averaging has a rule for {rule.names!r}, and no parameter has such a name",

@@ -359,9 +359,8 @@ class GossipStep:
         including new ones, and mark each with its rule.
         """
         if self.named is not None:
-            reshard_fsdp_modules(
-                self._fsdp_modules
-            )  # otherwise the model holds other tensors than the optimizer
+            # Otherwise the model holds other tensors than the optimizer.
+            reshard_fsdp_modules(self._fsdp_modules)
             assign_rules(self.optimizer, self.named, self.plan.rules)
 
     def invalidate_parameter_cache(self) -> None:

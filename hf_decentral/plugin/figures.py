@@ -86,9 +86,8 @@ def _estimate_ddp_step_time(
     overlap, and adds this run's other waiting: latency, uneven steps, evaluations and checkpoints.
     """
     busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in process_totals)
-    busy = (
-        max([busy, *summary.compute_seconds.values()]) if summary.faults else busy
-    )  # only this host's totals then
+    # Only this host's totals then.
+    busy = max([busy, *summary.compute_seconds.values()]) if summary.faults else busy
     transfer = 8 * metrics["ddp_bytes_per_step"] / link.bits_per_second
     own_transfer = 8 * metrics["bytes_per_step"] / link.bits_per_second
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
