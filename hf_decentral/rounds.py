@@ -84,7 +84,10 @@ class Round:
     @cached_property
     def key(self) -> str:
         """A short hash of the round's mixing weights, which is the same in every process and run."""
-        return hashlib.blake2b(repr(self.rows).encode(), digest_size=6).hexdigest()
+        # The text is repr(self.rows); a row that a group shares is formatted once.
+        texts = {key: repr(row) for key, row in {id(row): row for row in self.rows}.items()}
+        text = ", ".join(texts[id(row)] for row in self.rows) + "," * (len(self.rows) == 1)
+        return hashlib.blake2b(f"({text})".encode(), digest_size=6).hexdigest()
 
     @cached_property
     def idle(self) -> bool:
@@ -171,11 +174,11 @@ class Round:
         """Return the dense ``[W, W]`` mixing matrix, by default in float64; row ``i`` is worker ``i``'s."""
         import torch
 
-        dense = torch.zeros(self.workers, self.workers, dtype=dtype or torch.float64)
-        for i, row in enumerate(self.rows):
+        dense = [[0.0] * self.workers for _ in self.rows]
+        for weights, row in zip(dense, self.rows, strict=True):
             for j, weight in row:
-                dense[i, j] = weight
-        return dense
+                weights[j] = weight
+        return torch.tensor(dense, dtype=dtype or torch.float64)
 
     def without(self, dead: Iterable[int]) -> Round:
         """Return this round with the ``dead`` workers removed and their mixing weights redistributed among

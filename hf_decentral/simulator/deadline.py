@@ -24,6 +24,10 @@ class DeadlineCluster(Cluster):
         """Return each worker's compute time, at most the deadline."""
         return np.minimum(super().seconds(workers, step, seed), self.deadline)
 
+    def draw_step_seconds(self, workers: int, steps: int, seed: int = 0) -> Vector:
+        """Return each worker's compute time in each step, at most the deadline."""
+        return np.minimum(super().draw_step_seconds(workers, steps, seed), self.deadline)
+
     def count_finished_samples(self, setup: SimulationSettings, step: int) -> list[int]:
         """Return how many samples of its batch each worker finishes before the deadline."""
         shares = np.minimum(1, self.deadline / super().seconds(setup.workers, step, setup.seed))

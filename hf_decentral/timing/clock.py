@@ -61,7 +61,9 @@ class Exchange:
         """
         at = begun
         for phase in self.phases:
-            at = np.maximum.reduce([at, *(costs.arrival_times(at, share * size) for costs, size in phase)])
+            start = at
+            for costs, size in phase:
+                at = np.maximum(at, costs.arrival_times(start, share * size))
         return at
 
 
@@ -142,8 +144,15 @@ class Clock:
             local_seconds: the duration of the optimizer step.
             absent: workers that skip this step; ``exchange`` must already exclude them.
         """
+        computing = self._cluster.seconds(self.workers, self.step, self._seed)
+        self.advance_by(computing, exchange, local_seconds, absent)
+
+    def advance_by(
+        self, computing: Vector, exchange: Exchange | None, local_seconds: float, absent: Collection[int] = ()
+    ) -> None:
+        """Simulate one step as :meth:`advance` does, with the compute times ``[W]`` already drawn."""
         begin = self._times
-        computed = begin + self._cluster.seconds(self.workers, self.step, self._seed)
+        computed = begin + computing
         if exchange is None:
             begun = after = computed + local_seconds
         elif self._order is Order.AWC:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property, lru_cache
 from itertools import pairwise
@@ -48,6 +48,12 @@ def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStream) -> 
     # Use the upper 52 bits; adding half a unit keeps the result strictly between 0 and 1.
     fractions: Vector = ((raw >> np.uint64(12)).astype(np.float64) + 0.5) * 2.0**-52
     return fractions
+
+
+@lru_cache(maxsize=16)
+def _draw_step_uniforms(seed: int, steps: int, workers: int, purpose: RandomStream) -> Vector:
+    """Return :func:`draw_uniforms` of the first ``steps`` steps, ``[steps, W]``; do not modify it."""
+    return np.array([draw_uniforms(seed, step, workers, purpose) for step in range(steps)])
 
 
 def draw_uniform(seed: int, step: int, worker: int, purpose: RandomStream) -> float:
@@ -242,12 +248,29 @@ class Cluster:
 
     def seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
         """Draw each worker's random compute time for a step, ``[W]`` in seconds."""
-        times = self.distribution.quantile(
-            self._correlate_quantiles(draw_uniforms(seed, step, workers, RandomStream.COMPUTE), step, seed)
-        )
+        own = draw_uniforms(seed, step, workers, RandomStream.COMPUTE)
+        return self._convert_to_seconds(self._correlate_quantiles(own, step, seed))
+
+    def draw_step_seconds(self, workers: int, steps: int, seed: int = 0) -> Vector:
+        """Draw :meth:`seconds` for the first ``steps`` steps at once, ``[steps, W]``."""
+        quantiles = _draw_step_uniforms(seed, steps, workers, RandomStream.COMPUTE)
+        if self.correlation:
+            quantiles = self._mix_quantiles(
+                quantiles, _draw_step_uniforms(seed, steps, 1, RandomStream.COMMON)
+            )
+        return self._convert_to_seconds(quantiles)
+
+    def _convert_to_seconds(self, quantiles: Vector) -> Vector:
+        """Return the workers' compute times at the given probabilities, ``[..., W]``."""
+        times = self.distribution.quantile(quantiles)
         for worker, factor in self.slow.items():
-            times[worker] *= factor
+            times[..., worker] *= factor
         return times
+
+    @cached_property
+    def steady(self) -> Cluster:
+        """This cluster with every step taking the mean compute time."""
+        return replace(self, compute=f"{self.distribution.mean:.12g}", correlation=0.0)
 
     def seconds_of(self, worker: int, step: int, seed: int = 0) -> float:
         """Draw one worker's random compute time for a step, in seconds."""
@@ -263,12 +286,14 @@ class Cluster:
         """
         if not self.correlation:
             return quantiles
+        return self._mix_quantiles(quantiles, draw_uniforms(seed, step, 1, RandomStream.COMMON))
+
+    def _mix_quantiles(self, quantiles: Vector, common: Vector) -> Vector:
+        """Mix the uniform random numbers ``[..., 1]`` that all workers share into their own, ``[..., W]``."""
         import torch
 
-        common = normal_quantile(np.array([draw_uniform(seed, step, 0, RandomStream.COMMON)]))
-        mixed = (
-            math.sqrt(1 - self.correlation) * normal_quantile(quantiles)
-            + math.sqrt(self.correlation) * common
-        )
+        mixed = math.sqrt(1 - self.correlation) * normal_quantile(quantiles) + math.sqrt(
+            self.correlation
+        ) * normal_quantile(common)
         shared: Vector = torch.special.ndtr(torch.from_numpy(mixed)).numpy()
         return shared

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 
@@ -89,9 +90,8 @@ class StepSimulation:
         self._cluster, self._work, self._method, self._seed = cluster, work, method, seed
         self._workers = workers
         self._clock = Clock(cluster, workers, method.order or "awc", seed, method.late_by, method.topology)
-        self._buckets = plan_ddp_buckets(work, method.bucket_bytes)
-        if method.owned:
-            self._buckets = split_gradient_buckets(self._buckets, method.bucket_bytes / work.parameter_bytes)
+        self._transfers: dict[int, tuple[RoundCosts | None, Exchange | None]] = {}
+        self._all_reduce_stages: list[tuple[float, float, float]] = []  # seconds to encode, send and decode
         self._all_reduce = self._clock.links.estimate_all_reduce_costs() if method.topology is None else None
         if method.owned and method.coding is not None:
             self._all_reduce = estimate_quantized_all_reduce_costs(cluster, workers, method.coding.payload)
@@ -103,15 +103,17 @@ class StepSimulation:
             raise out_of_range("steps", steps, "1 or more", "take a few periods of the topology")
         ends = np.zeros((steps + 1, self._workers))
         copies = 0.0
-        for step in range(steps):
-            costs = self._get_round_costs(step - self._method.late_by)
+        for step, computing in enumerate(self._cluster.draw_step_seconds(self._workers, steps, self._seed)):
+            costs, exchange = self._get_transfers(step - self._method.late_by)
             copies += 0.0 if costs is None else costs.copies
-            if self._method.order is None:
-                ends[step + 1] = self._simulate_gradient_averaging_step(step, ends[step], costs)
-            else:
-                exchange = None if costs is None else self._build_parameter_exchange(costs)
-                self._clock.advance(exchange, self._work.local_seconds)
+            if self._method.order is not None:
+                self._clock.advance_by(computing, exchange, self._work.local_seconds)
                 ends[step + 1] = self._clock.times
+            elif costs is None or exchange is None:
+                ends[step + 1] = ends[step] + computing + self._work.local_seconds
+            else:
+                averaged = self._average_gradients(ends[step], computing, costs) + exchange.overhead_seconds
+                ends[step + 1] = averaged + self._work.combine_seconds + self._work.local_seconds
         self.sent_bytes = copies * self._payload_bytes / steps
         return ends
 
@@ -122,7 +124,10 @@ class StepSimulation:
         return self._work.parameter_bytes * (1.0 if coding is None else coding.payload)
 
     def _build_parameter_exchange(self, costs: RoundCosts) -> Exchange:
-        """Return the transfer and averaging costs of one step's parameter exchange."""
+        """Return the transfer and averaging costs of one step's parameter exchange.
+
+        Its overhead also holds for an exchange of gradients.
+        """
         work, coding = self._work, self._method.coding
         phases = [[(costs, self._payload_bytes)]]
         chunks = max(1, round(work.parameter_bytes / self._method.bucket_bytes))
@@ -133,24 +138,65 @@ class StepSimulation:
         before = coding.before_seconds + (costs.max_messages_received - 1) * coding.after_seconds
         return Exchange(phases, before, coding.after_seconds, overhead, chunks, at_once=True)
 
-    def _simulate_gradient_averaging_step(self, step: int, begin: Vector, costs: RoundCosts | None) -> Vector:
-        """Simulate a step that averages gradients during backward, and return each worker's end time,
-        ``[W]``.
-        """
-        work, coding = self._work, self._method.coding
-        computing = self._cluster.seconds(self._workers, step, self._seed)
-        computed = begin + computing
-        if costs is None:
-            return computed + work.local_seconds
-        backward = (1 - work.forward_share) * computing
+    def _get_transfers(self, step: int) -> tuple[RoundCosts | None, Exchange | None]:
+        """Return the costs of the transfers that start in ``step``; they are computed once for a period."""
+        period = 1 if self._method.topology is None else self._method.topology.period
+        key = step % period if period and step >= 0 else step
+        if key not in self._transfers:
+            if not period:
+                self._transfers.clear()
+            costs = self._get_round_costs(step)
+            self._transfers[key] = costs, None if costs is None else self._build_parameter_exchange(costs)
+        return self._transfers[key]
+
+    def _average_gradients(self, begin: Vector, computing: Vector, costs: RoundCosts) -> Vector:
+        """Return when each worker has computed its gradients and averaged them during backward, ``[W]``."""
+        computed, backward = begin + computing, (1 - self._work.forward_share) * computing
+        full = computed[:, None] - backward[:, None] * self._backward_left  # each bucket, `[W, buckets]`
+        if self._method.topology is None:
+            return np.maximum(computed, self._finish_all_reduce(full.max(axis=0).tolist(), costs))
         encoded = arrived = decoded = np.full_like(begin, -np.inf)
+        for ready, (before, size, after) in zip(full.T, self._bucket_costs, strict=True):
+            encoded = np.maximum(ready, encoded) + before  # encoding, sending and decoding are pipelined
+            arrived = costs.arrival_times(np.maximum(encoded, arrived), size)
+            decoded = np.maximum(arrived, decoded) + after
+        return np.maximum(computed, decoded)
+
+    def _finish_all_reduce(self, full: Sequence[float], costs: RoundCosts) -> float:
+        """Return when the last bucket is decoded, given when each is full on the slowest worker.
+
+        All workers wait for that one, so the pipeline of :meth:`_average_gradients` needs no vectors.
+        """
+        if not self._all_reduce_stages:
+            self._all_reduce_stages = [
+                (before, float(costs.groups.duration(size)[0]), after)
+                for before, size, after in self._bucket_costs
+            ]
+        encoded = arrived = decoded = -np.inf
+        for ready, (before, seconds, after) in zip(full, self._all_reduce_stages, strict=True):
+            encoded = (ready if ready > encoded else encoded) + before  # max() takes three times as long
+            arrived = (encoded if encoded > arrived else arrived) + seconds
+            decoded = (arrived if arrived > decoded else decoded) + after
+        return decoded
+
+    @cached_property
+    def _buckets(self) -> list[tuple[float, float]]:
+        """For each gradient bucket, the share of backward after which it is full, and that of all bytes."""
+        work, size = self._work, self._method.bucket_bytes
+        buckets = plan_ddp_buckets(work, size)
+        return split_gradient_buckets(buckets, size / work.parameter_bytes) if self._method.owned else buckets
+
+    @cached_property
+    def _backward_left(self) -> Vector:
+        """The fraction of backward that is left when each gradient bucket is full, ``[buckets]``."""
+        return np.array([1 - time for time, _ in self._buckets])
+
+    @cached_property
+    def _bucket_costs(self) -> list[tuple[float, float, float]]:
+        """For each gradient bucket, the seconds to encode it, the bytes sent and the seconds to decode it."""
+        coding, size = self._method.coding, self._payload_bytes
         before, after = (0.0, 0.0) if coding is None else (coding.before_seconds, coding.after_seconds)
-        for time, share in self._buckets:  # encoding, sending and decoding are pipelined
-            encoded = np.maximum(computed - (1 - time) * backward, encoded) + share * before
-            arrived = costs.arrival_times(np.maximum(encoded, arrived), share * self._payload_bytes)
-            decoded = np.maximum(arrived, decoded) + share * after
-        end: Vector = np.maximum(computed, decoded) + self._estimate_overhead_seconds(costs)
-        return end + work.combine_seconds + work.local_seconds
+        return [(share * before, share * size, share * after) for _, share in self._buckets]
 
     def _estimate_overhead_seconds(self, costs: RoundCosts) -> Vector:
         """Return the seconds by which one step's communication slows each worker's compute, ``[W]``."""
@@ -260,8 +306,8 @@ def simulate_step_breakdown(
     step, sent_bytes = simulate_step_time(measured, method, steps, seed)
     steady = step
     if cluster.distribution.kind != "constant":
-        even = replace(cluster, compute=f"{mean:.12g}", correlation=0.0)
-        steady, _ = simulate_step_time(replace(measured, cluster=even), method, min(steps, 24), seed)
+        even = replace(measured, cluster=cluster.steady)
+        steady, _ = simulate_step_time(even, method, min(steps, 24), seed)
     wire = max(0.0, steady - slowest)
     stragglers = max(0.0, step - compute - wire)
     limit = "compute" if step <= 1.05 * compute else "wire" if wire >= stragglers else "stragglers"

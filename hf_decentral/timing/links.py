@@ -86,17 +86,31 @@ class RoundCosts:
         ``ready`` holds the time at which each worker can start communicating. The result is minus infinity
         for a worker that receives no message.
         """
-        arrived = np.full_like(ready, -np.inf)
         m, g = self.messages, self.groups
+        message_seconds, group_seconds = self._get_transfer_seconds(payload_bytes)
+        arrived: Vector = np.empty(len(ready))
+        arrived.fill(-np.inf)
         if len(m.targets):
             # Senders wait for a receiver that is late.
-            begun = np.maximum(ready[m.senders], ready[m.receivers])
-            ends = begun + m.latency + payload_bytes * m.per_byte
-            arrived[m.targets] = np.maximum.reduceat(ends, m.starts)
+            ends = np.maximum(ready[m.senders], ready[m.receivers]) + m.latency + message_seconds
+            arrived[m.targets] = ends if len(ends) == len(m.targets) else np.maximum.reduceat(ends, m.starts)
         if len(g.starts):
-            ends = np.maximum.reduceat(ready[g.members], g.starts) + g.duration(payload_bytes)
-            arrived[g.members] = np.repeat(ends, g.sizes)
+            ends = np.maximum.reduceat(ready[g.members], g.starts) + group_seconds
+            arrived[g.members] = ends.repeat(g.sizes)
         return arrived
+
+    def _get_transfer_seconds(self, size: float) -> tuple[Vector, Vector]:
+        """Return the seconds for ``size`` bytes of each message, without latency, and of each collective."""
+        known = self._seconds_by_size
+        if size not in known:
+            if len(known) == _CACHE_SIZE:
+                known.clear()
+            known[size] = size * self.messages.per_byte, self.groups.duration(size)
+        return known[size]
+
+    @cached_property
+    def _seconds_by_size(self) -> dict[float, tuple[Vector, Vector]]:
+        return {}
 
 
 class Links:

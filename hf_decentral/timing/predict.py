@@ -220,7 +220,7 @@ def _build_quantized_all_reduce_method(measured: Measured, fmt: str) -> Method:
 
 def _build_ddp_method(measured: Measured) -> Method:
     """Describe plain DDP for the step simulation, with 1 MiB buckets if those are faster than the default."""
-    even = replace(measured.cluster, compute=f"{measured.cluster.distribution.mean:.12g}", correlation=0.0)
+    even = measured.cluster.steady
     methods = Method(), Method(bucket_bytes=MIB)
     usual, small = (
         simulate_step_time(replace(measured, cluster=even), simulated, 3)[0] for simulated in methods

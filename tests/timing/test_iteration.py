@@ -172,7 +172,8 @@ def test_slow_steps_of_the_one_or_the_other_average_out_but_those_of_all_do_not(
 def test_correlated_times_have_the_law_that_was_written(text: str, correlation: float):
     """Over many steps, of which each brings one independent draw of what is common."""
     cluster = Cluster(text, correlation=correlation)
-    times = np.array([cluster.seconds(4, step) for step in range(1500)])
+    times = cluster.draw_step_seconds(4, 1500)
+    assert [cluster.seconds(4, step).tolist() for step in range(0, 1500, 100)] == times[::100].tolist()
     assert [cluster.seconds_of(2, step) for step in range(5)] == pytest.approx(times[:5, 2].tolist())
     if cluster.distribution.kind == "constant":
         assert (times == 0.5).all()
@@ -189,7 +190,7 @@ def test_correlated_times_have_the_law_that_was_written(text: str, correlation: 
 
 def test_an_empirical_law_is_what_was_measured():
     cluster = Cluster("empirical(1, 1, 1, 1, 9)")
-    times = np.array([cluster.seconds(8, step) for step in range(2000)])
+    times = cluster.draw_step_seconds(8, 2000)
     assert times.min() == 1 and times.max() <= 9
     assert (times == 1).mean() == pytest.approx(0.75, abs=0.02)
     assert (
@@ -205,7 +206,7 @@ def test_a_known_example():
     known = {"ring": 1.177, "complete": 1.261, "": 1.819, "alone": 0.994}
     for name, expected in known.items():
         if name == "alone":
-            runs = [np.mean([cluster.seconds(8, step, seed) for step in range(400)]) for seed in range(12)]
+            runs = [cluster.draw_step_seconds(8, 400, seed).mean() for seed in range(12)]
         else:
             method = behind(name, 8) if name else Method()
             runs = [

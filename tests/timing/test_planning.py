@@ -36,7 +36,7 @@ from tests.timing.clusters import CODINGS, GPT2, cluster
 
 @cache
 def plan_for(**changes):
-    """Return the default plan for ``cluster(**changes)``; cached, since a plan takes seconds."""
+    """Return the default plan for ``cluster(**changes)``; cached, since several tests look at one plan."""
     return plan(cluster(**changes))
 
 

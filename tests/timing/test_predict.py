@@ -110,11 +110,7 @@ def test_the_simulator_finds_the_same_order():
     is taken at the end of a step before an average."""
     names = ["complete", "base_graph", "every(8, complete)", "ring", "every(64, complete)"]
     predicted = [estimate_worker_drift(*built(name, 32)) for name in names]
-    results = [
-        simulate("logistic", "dpsgd", name, workers=32, steps=183, skew=0.1, seed=0, lr=0.1, order="awc")
-        .points[-1]
-        .consensus_distance
-        for name in names
-    ]
+    settings = {"workers": 32, "steps": 119, "record": 119, "skew": 0.1, "lr": 0.1, "order": "awc"}
+    results = [simulate("logistic", "dpsgd", name, **settings).consensus_distance for name in names]
     assert predicted == sorted(predicted)
     assert results == sorted(results)
