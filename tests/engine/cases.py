@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import cache
 
 import torch
 from torch import Tensor
@@ -58,18 +59,24 @@ def parameters(dtype: torch.dtype = torch.float32) -> list[Tensor]:
     return [torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype) for shape in SHAPES]
 
 
+@cache
+def _draw_noise(shape: torch.Size, dtype: torch.dtype, seed: int) -> Tensor:
+    generator = torch.Generator().manual_seed(seed)
+    return 0.1 * torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype)
+
+
 def gradient(x: Tensor, worker: int, step: int, k: int) -> Tensor:
     """The gradient of worker ``worker``: of its own quadratic, with noise that depends on the step."""
-    generator = torch.Generator().manual_seed(1000 * worker + 10 * step + k)
-    noise = torch.randn(x.shape, generator=generator, dtype=torch.float64).to(x.dtype)
-    return (x - math.sin(worker)) * 0.5 + 0.1 * noise
+    return (x - math.sin(worker)) * 0.5 + _draw_noise(x.shape, x.dtype, 1000 * worker + 10 * step + k)
 
 
 def train_stacked(params: Sequence[Tensor], optimizer: Optimizer, steps: int, workers: int) -> None:
     """All workers in one process: parameters ``[W, *shape]``."""
     for step in range(steps):
         for k, p in enumerate(params):
-            p.grad = torch.stack([gradient(p.detach()[w], w, step, k) for w in range(workers)])
+            p.grad = torch.stack(
+                [gradient(x, w, step, k) for w, x in zip(range(workers), p.detach(), strict=True)]
+            )
         optimizer.step()
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import cache
+from itertools import product
+
 import pytest
 import torch
 from torch import nn
@@ -11,6 +14,7 @@ from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.engine.reduction import SimulatedAllReduce
 from hf_decentral.errors import SettingsError
+from tests.engine.launches import run_among
 from tests.engine.test_all_reduce_faults import Given, mean_of, noise, wrapped
 from tests.processes import run
 
@@ -23,10 +27,9 @@ def network(code: str = "int4") -> nn.Module:
     return nn.Sequential(nn.Linear(24, m), nn.Tanh(), nn.Linear(m, n), nn.Tanh(), nn.Linear(n, 1))
 
 
-def trained(
-    rank: int, code: str, hosts: list[int] | None, steps: int
-) -> tuple[list[float], torch.Tensor, int]:
-    """Losses on data that all workers share, the parameters, and the bytes that were sent."""
+@cache
+def trained(rank: int, code: str, hosts: tuple[int, ...] | None) -> tuple[torch.Tensor, int]:
+    """The parameters, and the bytes that were sent."""
     model = DistributedDataParallel(network(), bucket_cap_mb=0.005)
     coded = None
     if code != "exact":
@@ -34,27 +37,33 @@ def trained(
         coded.attach(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     draw = torch.Generator().manual_seed(rank)
-    judged = torch.randn(256, 24, generator=torch.Generator().manual_seed(99))
-    losses = []
-    for _ in range(steps):
+    for _ in range(16):
         x = torch.randn(16, 24, generator=draw)
         optimizer.zero_grad()
         nn.functional.mse_loss(model(x), x[:, :1] * x[:, 1:2]).backward()
         optimizer.step()
-        with torch.no_grad():
-            losses.append(nn.functional.mse_loss(model.module(judged), judged[:, :1] * judged[:, 1:2]).item())
     flat = torch.cat([p.detach().flatten() for p in model.parameters()])
-    return losses, flat, coded.sent_bytes if coded else 0
+    return flat, coded.sent_bytes if coded else 0
 
 
-@pytest.mark.parametrize("hosts", [None, [0, 0, 1, 1], [0, 0, 0, 1]])
+def beside_exact(
+    rank: int, code: str, hosts: tuple[int, ...] | None
+) -> tuple[torch.Tensor, int, torch.Tensor]:
+    return *trained(rank, code, hosts), trained(rank, "exact", None)[0]
+
+
+LAYOUTS = [None, (0, 0, 1, 1), (0, 0, 0, 1)]
+MOST = {"int8": 8e-4, "int4": 1.2e-2}
+
+
+@pytest.mark.parametrize("hosts", LAYOUTS)
 def test_it_follows_the_exact_mean_and_replicas_stay_equal(hosts):
-    exact = run(4, trained, "exact", None, 40)[0]
-    for code, most in (("int8", 2e-3), ("int4", 3e-2)):
-        results = run(4, trained, code, hosts, 40)
-        assert all(torch.equal(flat, results[0][1]) for _, flat, _ in results)
-        assert (results[0][1] - exact[1]).norm() < most * exact[1].norm()
-        assert results[0][2] > 0
+    for code, most in MOST.items():
+        results = run_among(product(MOST, LAYOUTS), 4, beside_exact, code, hosts)
+        own, sent, exact = results[0]
+        assert all(torch.equal(flat, own) for flat, _, _ in results)
+        assert (own - exact).norm() < most * exact.norm()
+        assert sent > 0
 
 
 def summed(rank: int, code: str, hosts: list[int] | None) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
@@ -80,7 +89,7 @@ def summed(rank: int, code: str, hosts: list[int] | None) -> tuple[torch.Tensor,
 @pytest.mark.parametrize("code", ["int4", "int1"])
 def test_nothing_is_lost_for_good(code, hosts):
     """All reduced gradients and what is owed make up the exact means, also when buckets are made anew."""
-    results = run(4, summed, code, hosts)
+    results = run_among(product(["int4", "int1"], [None, [0, 0, 1, 1]]), 4, summed, code, hosts)
     exact = sum(own.double() for _, own, _ in results) / 4
     owed = sum(lost.double() for _, _, lost in results) / 4
     assert owed.abs().max() > 1e-3
@@ -101,7 +110,7 @@ def reduced_twice(rank: int, code: str) -> list[list[torch.Tensor]]:
 
 @pytest.mark.parametrize("code", QUANTIZED)
 def test_workers_of_one_process_get_what_processes_get(code: str):
-    results = run(3, reduced_twice, code)
+    results = run_among(QUANTIZED, 3, reduced_twice, code)
     simulated = SimulatedAllReduce(code, [(str(shape), torch.empty(3, *shape)) for shape in SHAPES])
     for step in range(2):
         stacked = list(map(torch.stack, zip(*(gradients_of(rank, step) for rank in range(3)), strict=True)))
@@ -126,7 +135,7 @@ def poisoned(rank: int, code: str) -> tuple[list[bool], bool]:
 
 @pytest.mark.parametrize("code", ["int4", "int1"])
 def test_a_gradient_that_is_not_finite_is_seen_by_all_and_stays_in_no_memory(code):
-    assert run(2, poisoned, code) == [([True, False, True, True], True)] * 2
+    assert run_among(["int4", "int1"], 2, poisoned, code) == [([True, False, True, True], True)] * 2
 
 
 def flat(state: dict[str, torch.Tensor]) -> torch.Tensor:

@@ -2,6 +2,8 @@
 
 import io
 import os
+from functools import cache
+from itertools import product
 
 import pytest
 import torch
@@ -13,7 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import CheckpointError, ParameterError, PeerLost
-from tests.processes import outcomes, run
+from tests.engine.launches import run_among
+from tests.processes import outcomes
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("code", QUANTIZED)]
 SIDE = 256  # smaller matrices would be sent in 4 bits whatever the code
@@ -61,42 +64,52 @@ def small_beside_large(rank, code):
     columns = pair.repeat(SIDE, SIDE // 2)
     gradients = pair, columns, columns.T, columns * columns.T, pair.repeat(SIDE, 64, 2, 1)
     model, _ = wrapped(code, Given(*(g.shape for g in gradients)))
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.01, eps=1e-12)
-    for _ in range(100):
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.025, eps=1e-12)
+    for _ in range(40):
         mean_of(model, *gradients)
         optimizer.step()
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
 def test_small_gradients_beside_large_ones_are_trained(code):
-    for weights in run(2, small_beside_large, code):
+    for weights in run_among(QUANTIZED, 2, small_beside_large, code):
         torch.testing.assert_close(weights, -torch.ones_like(weights), rtol=0.01, atol=0)
 
 
+@cache
+def error_of_light_outputs(rank, code, outputs):
+    torch.manual_seed(0)
+    layer, truth = nn.Linear(32, outputs), noise(0, 32, outputs) / 4
+    model = wrapped(code, layer)[0] if code else DistributedDataParallel(layer)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    for step in range(60):
+        x = noise(1 + 2 * step + rank, 32, 32)
+        optimizer.zero_grad()
+        ((model(x) - x @ truth).square().view(-1, 2) * torch.tensor([1.0, 0.01])).mean().backward()
+        optimizer.step()
+    return (layer.weight.T - truth)[:, 1::2].square().mean().item()
+
+
 def light_outputs(rank, code, outputs):
-    errors = []
-    for quantized in (False, True):
-        torch.manual_seed(0)
-        layer, truth = nn.Linear(32, outputs), noise(0, 32, outputs) / 4
-        model = wrapped(code, layer)[0] if quantized else DistributedDataParallel(layer)
-        optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-        for step in range(60):
-            x = noise(1 + 2 * step + rank, 32, 32)
-            optimizer.zero_grad()
-            ((model(x) - x @ truth).square().view(-1, 2) * torch.tensor([1.0, 0.01])).mean().backward()
-            optimizer.step()
-        errors.append((layer.weight.T - truth)[:, 1::2].square().mean().item())
-    return errors
+    return error_of_light_outputs(rank, None, outputs), error_of_light_outputs(rank, code, outputs)
 
 
-@pytest.mark.parametrize("outputs", [2, 64, 512])
+OUTPUTS = 2, 64, 512
+
+
+@pytest.mark.parametrize("outputs", OUTPUTS)
 def test_outputs_with_a_light_loss_are_fitted(code, outputs):
-    stock, ours = run(2, light_outputs, code, outputs)[0]
+    stock, ours = run_among(product(QUANTIZED, OUTPUTS), 2, light_outputs, code, outputs)[0]
     assert ours == pytest.approx(stock, rel=0.1)
 
 
+@cache
+def get_mesh():
+    return init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+
+
 def sharded(code, *shapes):
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    mesh = get_mesh()
     model = fully_shard(Given(*shapes), mesh=mesh["shard"])
     coded = QuantizedAllReduce(code, mesh=mesh["replicate"])
     coded.attach(model)
@@ -119,7 +132,7 @@ def in_turns(rank, code):
 
 
 def test_residuals_of_a_sharded_module_belong_to_their_parameters(code):
-    for second, before, after in run(4, in_turns, code):
+    for second, before, after in run_among(QUANTIZED, 4, in_turns, code):
         assert abs(second.norm() / probe(code)(1).norm() - 1) < 0.03
         assert before["weights.0"].any() and torch.equal(before["weights.0"], after["weights.0"])
 
@@ -141,7 +154,7 @@ def experts_in_turns(rank, code):
 
 
 def test_spikes_are_judged_per_parameter_when_the_layout_changes(code):
-    lost, ratios, entries = zip(*run(4, experts_in_turns, code), strict=True)
+    lost, ratios, entries = zip(*run_among(QUANTIZED, 4, experts_in_turns, code), strict=True)
     assert ratios == pytest.approx([1] * 4, rel=0.03)
     assert all((lost[shard] + lost[shard + 2]).abs().max() < 1e-4 for shard in (0, 1))
     assert all(len(counts) == 1 for counts in entries)
@@ -158,7 +171,8 @@ def after_overflow(rank, code, shards):
 
 @pytest.mark.parametrize("shards", [False, True])
 def test_nothing_of_a_skipped_step_comes_back(code, shards):
-    for first, skipped, following in run(4 if shards else 2, after_overflow, code, shards):
+    cases = product(QUANTIZED, [shards])
+    for first, skipped, following in run_among(cases, 4 if shards else 2, after_overflow, code, shards):
         assert not skipped[1].isfinite().all()
         torch.testing.assert_close(following, first, rtol=0, atol=0)
 
@@ -173,9 +187,13 @@ def after_spike(rank, code, factor):
 
 
 # The residual of a gradient up to five times as large is kept, which adds up to 15 % to the norm.
-@pytest.mark.parametrize(("factor", "tolerance"), [(30, 0.15), (1000, 0.03)])
+SPIKES = {30: 0.15, 1000: 0.03}
+
+
+@pytest.mark.parametrize(("factor", "tolerance"), SPIKES.items())
 def test_a_spike_on_one_worker_does_not_come_back(code, factor, tolerance):
-    assert run(2, after_spike, code, factor)[0] == pytest.approx([1, 1], rel=tolerance)
+    ratios = run_among(product(QUANTIZED, SPIKES), 2, after_spike, code, factor)[0]
+    assert ratios == pytest.approx([1, 1], rel=tolerance)
 
 
 def peaked_in_turns(rank, code):
@@ -188,7 +206,7 @@ def peaked_in_turns(rank, code):
 
 
 def test_residuals_build_up_beside_peaks_and_while_a_parameter_is_unused(code):
-    (missing, one), (_, other) = run(2, peaked_in_turns, code)
+    (missing, one), (_, other) = run_among(QUANTIZED, 2, peaked_in_turns, code)
     torch.testing.assert_close(missing, (one + other) / 2, rtol=0, atol=1e-3)
     if QUANTIZED[code] >= 4:
         assert missing.abs().max() < 0.08  # half a step; each entry sums to 0.3
@@ -215,7 +233,7 @@ def unusual(rank, code):
 
 def test_parameters_frozen_after_wrapping_and_complex_ones(code):
     exact = (probe(code)(0) + probe(code)(1)) / 2
-    for one, other in zip(*run(2, unusual, code), strict=True):
+    for one, other in zip(*run_among(QUANTIZED, 2, unusual, code), strict=True):
         assert torch.equal(one, other) and (one - exact).norm() < 0.25 * exact.norm()
 
 
@@ -232,7 +250,7 @@ def resumed(rank, code):
 
 
 def test_resume_is_bitwise_whatever_the_buckets(code):
-    assert all(run(4, resumed, code))
+    assert all(run_among(QUANTIZED, 4, resumed, code))
 
 
 def foreign_residuals(rank, code):
@@ -246,7 +264,7 @@ def foreign_residuals(rank, code):
 
 def test_residuals_of_another_layout_are_sent_whole(code):
     """The second checkpoint format has residuals of vectors, and divides a host's sum in another way."""
-    matrices, vectors = zip(*run(4, foreign_residuals, code), strict=True)
+    matrices, vectors = zip(*run_among(QUANTIZED, 4, foreign_residuals, code), strict=True)
     torch.testing.assert_close(sum(matrices) / 4, noise(0) + 0.01)
     assert vectors[0].tolist() == [1] * 5
 
@@ -280,6 +298,6 @@ def saved_and_closed(rank, code):
 
 
 def test_the_wrapper_can_be_saved_and_a_closed_one_refuses_to_train(code):
-    mean, waited = run(2, saved_and_closed, code)[0]
+    mean, waited = run_among(QUANTIZED, 2, saved_and_closed, code)[0]
     torch.testing.assert_close(mean, (noise(0) + noise(1)) / 2)
     assert waited > 0

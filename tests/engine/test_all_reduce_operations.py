@@ -11,8 +11,8 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.transport.background import BackgroundThread
+from tests.engine.launches import run_among
 from tests.operations import Operations
-from tests.processes import run
 
 
 def at_once(self, work):
@@ -46,7 +46,7 @@ def counted(rank, code):
     ("code", "budget", "most"), [("int4", 1000, 4.35), ("int2", 2000, 2.6), ("int1", 2000, 1.6)]
 )
 def test_eager_operations_stay_in_their_budget_for_any_number_of_hosts(code, budget, most):
-    (results,) = run(1, counted, code)
+    (results,) = run_among(["int4", "int2", "int1"], 1, counted, code)
     print(code, "operations and bits per parameter, by hosts:", results)
     operations, bits = zip(*results.values(), strict=True)
     assert 500 < min(operations) == max(operations) <= budget

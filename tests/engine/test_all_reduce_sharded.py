@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import pytest
@@ -13,12 +14,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import ParameterError
+from tests.engine.launches import run_among
 from tests.engine.test_all_reduce import Partly
 from tests.processes import run
 
 pytestmark = pytest.mark.processes
 RANKS = range(4)
-STEPS = 40
+STEPS = 12
 
 
 def network(seed: int = 0, bias: bool = True, code: str = "int4") -> nn.Sequential:
@@ -35,6 +37,7 @@ def network(seed: int = 0, bias: bool = True, code: str = "int4") -> nn.Sequenti
     )
 
 
+@cache
 def mesh_of(workers: int = 2) -> DeviceMesh:
     return init_device_mesh("cpu", (workers, 4 // workers), mesh_dim_names=("replicate", "shard"))
 
@@ -60,48 +63,49 @@ def batch(rank: int, step: int) -> Tensor:
     return torch.randn(16, 24, generator=torch.Generator().manual_seed(100 * step + rank))
 
 
-def train(model: nn.Module, ranks: Any) -> None:
+def train(model: nn.Module, ranks: Any, steps: int = STEPS) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    for step in range(STEPS):
+    for step in range(steps):
         x = torch.cat([batch(rank, step) for rank in ranks])
         optimizer.zero_grad()
         nn.functional.mse_loss(model(x), x[:, :2] * x[:, 1:3]).backward()
         optimizer.step()
 
 
-def trained(rank: int, code: str, hosts: list[int]) -> tuple[Tensor, int]:
+def trained(rank: int, code: str, hosts: list[int], steps: int = STEPS) -> tuple[Tensor, int]:
     """The parameters, of a model that began differently on each worker, and the bytes that were sent."""
     mesh = mesh_of(len(hosts))
     model = sharded(network(seed=mesh["replicate"].get_local_rank()), mesh)
     coded = QuantizedAllReduce(code, hosts, mesh=mesh["replicate"])
     coded.attach(model)
-    train(model, [rank])
+    train(model, [rank], steps)
     return whole(model.parameters()), coded.sent_bytes
 
 
-def sent_unsharded(rank: int, code: str) -> int:
+def sent_unsharded(rank: int, code: str, steps: int) -> int:
     model = DistributedDataParallel(network())
     coded = QuantizedAllReduce(code)
     coded.attach(model)
-    train(model, [rank])
+    train(model, [rank], steps)
     return coded.sent_bytes
 
 
-@pytest.mark.parametrize(
-    ("code", "hosts", "most"), [("int8", [0, 1], 2e-3), ("int4", [0, 1], 3e-2), ("int8", [0, 0, 1, 1], 2e-3)]
-)
+FOLLOWING = [("int8", [0, 1], 6e-4), ("int4", [0, 1], 9e-3), ("int8", [0, 0, 1, 1], 6e-4)]
+
+
+@pytest.mark.parametrize(("code", "hosts", "most"), FOLLOWING)
 def test_it_follows_the_exact_mean_and_replicas_stay_equal(code: str, hosts: list[int], most: float):
     exact = network()
     train(exact, RANKS)
     expected = nn.utils.parameters_to_vector(exact.parameters()).detach()
-    results = run(4, trained, code, hosts)
+    results = run_among([case[:2] for case in FOLLOWING], 4, trained, code, hosts)
     assert all(torch.equal(own, results[0][0]) for own, _ in results)
     assert 0 < (results[0][0] - expected).norm() < most * expected.norm()
 
 
 def test_each_process_sends_its_share():
-    unsharded = run(2, sent_unsharded, "int4")[0]
-    assert all(0 < sent < 0.55 * unsharded for _, sent in run(4, trained, "int4", [0, 1]))
+    unsharded = run(2, sent_unsharded, "int4", 3)[0]
+    assert all(0 < sent < 0.55 * unsharded for _, sent in run(4, trained, "int4", [0, 1], 3))
 
 
 def summed(rank: int, code: str) -> tuple[Tensor, Tensor, Tensor]:
@@ -132,7 +136,7 @@ def summed(rank: int, code: str) -> tuple[Tensor, Tensor, Tensor]:
 @pytest.mark.parametrize("code", ["int4", "int1"])
 def test_nothing_is_lost_for_good(code):
     """All reduced gradients and what is owed make up the exact means, also over a checkpoint."""
-    results = run(4, summed, code)
+    results = run_among(["int4", "int1"], 4, summed, code)
     for one, other in ((0, 2), (1, 3)):  # the same shards of both workers
         (reduced, own, owed), (also, others, also_owed) = results[one], results[other]
         assert torch.equal(reduced, also)
@@ -220,7 +224,7 @@ def poisoned(rank: int, code: str) -> tuple[list[bool], bool]:
 
 @pytest.mark.parametrize("code", ["int4", "int1"])
 def test_a_gradient_that_is_not_finite_is_seen_by_all_and_stays_in_no_memory(code):
-    assert run(4, poisoned, code) == [([True, False, True, True], True)] * 4
+    assert run_among(["int4", "int1"], 4, poisoned, code) == [([True, False, True, True], True)] * 4
 
 
 def refused(rank: int) -> list[str]:

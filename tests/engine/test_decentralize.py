@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import io
 import math
+from itertools import product
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, ParameterError, PeerLost
 from hf_decentral.transport import Memory
 from tests.engine.cases import pairs, ring
+from tests.engine.launches import run_among
 from tests.processes import outcomes, run
 
 
@@ -53,6 +55,12 @@ def test_all_workers_start_from_the_weights_of_worker_0() -> None:
     assert values[3][-1] == 0
 
 
+def refusal(worker: int, function: Any, what: str) -> str:
+    with pytest.raises(DecentralizedError) as error:
+        function(worker, what)
+    return str(error.value)
+
+
 def different_models(worker: int, what: str) -> None:
     width = 9 if what == "shape" and worker == 2 else 8
     dtype = torch.float64 if what == "dtype" and worker == 1 else torch.float32
@@ -64,19 +72,19 @@ def different_models(worker: int, what: str) -> None:
     decentralize(torch.optim.SGD(model.parameters(), lr=0.1), topology, model=model, order=order)
 
 
-@pytest.mark.parametrize(
-    ("what", "said"),
-    [
-        ("shape", "worker 2 has [9, 4] of torch.float32"),
-        ("dtype", "worker 1 has [8, 4] of torch.float64"),
-        ("count", "worker 3 has 2"),
-        ("topology", "worker 2 has 'ring' with 4 workers"),
-        ("problem", "order 'xyz'"),
-    ],
-)
+MISMATCHES = {
+    "shape": "worker 2 has [9, 4] of torch.float32",
+    "dtype": "worker 1 has [8, 4] of torch.float64",
+    "count": "worker 3 has 2",
+    "topology": "worker 2 has 'ring' with 4 workers",
+    "problem": "order 'xyz'",
+}
+
+
+@pytest.mark.parametrize(("what", "said"), MISMATCHES.items())
 def test_a_mismatch_raises_on_every_worker(what: str, said: str) -> None:
-    for outcome in outcomes(4, different_models, what):
-        assert said in outcome.error, outcome.error
+    for text in run_among(product([different_models], MISMATCHES), 4, refusal, different_models, what):
+        assert said in text
 
 
 # --- the step -----------------------------------------------------------------------------------------------
@@ -113,9 +121,12 @@ def conserved(worker: int, kind: str) -> tuple[torch.Tensor, torch.Tensor]:
     return before, _everything(model)
 
 
-@pytest.mark.parametrize("kind", ["sgd", "adamw foreach", "adamw fused", "muon", "nested"])
+KINDS = ["sgd", "adamw foreach", "adamw fused", "muon", "nested"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
 def test_the_exchange_keeps_the_mean(kind: str) -> None:
-    results = run(4, conserved, kind)
+    results = run_among(KINDS, 4, conserved, kind)
     before, after = (torch.stack([f[k] for f in results]) for k in (0, 1))
     torch.testing.assert_close(before.mean(0), after.mean(0), rtol=0, atol=1e-12)
     assert not torch.equal(before[0], after[0])
@@ -188,16 +199,12 @@ def misuse(worker: int, what: str) -> str:
     return ""
 
 
-@pytest.mark.parametrize(
-    ("what", "said"),
-    [
-        ("closure", "without a closure"),
-        ("averaged", "inside averaged"),
-        ("twice", "gossips already"),
-    ],
-)
+MISUSES = {"closure": "without a closure", "averaged": "inside averaged", "twice": "gossips already"}
+
+
+@pytest.mark.parametrize(("what", "said"), MISUSES.items())
 def test_misuse_raises(what: str, said: str) -> None:
-    for text in run(4, misuse, what):
+    for text in run_among(MISUSES, 4, misuse, what):
         assert said in text
 
 
@@ -264,8 +271,9 @@ def resumed(worker: int, stop: bool, flush: bool) -> torch.Tensor:
 
 @pytest.mark.parametrize("flush", [False, True])
 def test_resume_is_bitwise(flush: bool) -> None:
-    through = run(4, resumed, False, flush)
-    stopped = run(4, resumed, True, flush)
+    cases = list(product([False, True], repeat=2))
+    through = run_among(cases, 4, resumed, False, flush)
+    stopped = run_among(cases, 4, resumed, True, flush)
     assert all(torch.equal(a, b) for a, b in zip(through, stopped, strict=True))
 
 
@@ -374,8 +382,9 @@ def test_a_mean_that_one_worker_asks_for_alone_is_never_taken_for_a_round(topolo
 
 def joins(worker: int, order: str, when: int, alone: bool) -> float:
     model = _net()
+    deadline = 4 if alone and when else 60  # only that case ends by its deadline
     optimizer = decentralize(
-        torch.optim.SGD(model.parameters(), lr=0.1), "ring", model=model, order=order, comm_timeout=4
+        torch.optim.SGD(model.parameters(), lr=0.1), "ring", model=model, order=order, comm_timeout=deadline
     )
     late = nn.Parameter(torch.full((3,), float(worker + 5)))
     for step in range(3):
@@ -389,7 +398,8 @@ def joins(worker: int, order: str, when: int, alone: bool) -> float:
 @pytest.mark.parametrize("order", ["awc", "atc", "cta"])
 @pytest.mark.parametrize("when", [0, 1])
 def test_an_added_parameter_gets_the_values_of_worker_0(order: str, when: int) -> None:
-    assert run(4, joins, order, when, False) == [5.0] * 4
+    cases = product(["awc", "atc", "cta"], [0, 1], [False])
+    assert run_among(cases, 4, joins, order, when, False) == [5.0] * 4
 
 
 def test_a_parameter_that_joins_on_one_worker_ends_all() -> None:
@@ -413,7 +423,7 @@ def freezes(worker: int, everything: bool) -> tuple[list[torch.Tensor], list[tor
 
 @pytest.mark.parametrize("everything", [False, True])
 def test_a_parameter_that_is_frozen_stays_one_model(everything: bool) -> None:
-    results = run(4, freezes, everything)
+    results = run_among([False, True], 4, freezes, everything)
     for other in results[1:]:
         assert all(torch.equal(a, b) for a, b in zip(results[0][0], other[0], strict=True))
 
@@ -427,9 +437,10 @@ def different_buffers(worker: int, what: str) -> None:
 
 @pytest.mark.parametrize(("what", "said"), [("buffer", "'seen'"), ("frozen", "'tail.weight'")])
 def test_tensors_that_are_only_broadcast_must_match_too(what: str, said: str) -> None:
-    for outcome in outcomes(4, different_buffers, what):
-        assert "worker 2 has" in outcome.error
-        assert said in outcome.error
+    cases = product([different_buffers], ["buffer", "frozen"])
+    for text in run_among(cases, 4, refusal, different_buffers, what):
+        assert "worker 2 has" in text
+        assert said in text
 
 
 def evaluates_first(worker: int, order: str) -> bool:
@@ -446,7 +457,7 @@ def evaluates_first(worker: int, order: str) -> bool:
 
 @pytest.mark.parametrize("order", ["awc", "cta"])
 def test_an_evaluation_in_inference_mode_may_come_first(order: str) -> None:
-    assert all(run(3, evaluates_first, order))
+    assert all(run_among(["awc", "cta"], 3, evaluates_first, order))
 
 
 def nested(worker: int) -> str:

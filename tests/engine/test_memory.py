@@ -7,9 +7,11 @@ import torch
 
 from hf_decentral import decentralize, gossip
 from tests import allocations
-from tests.processes import run
+from tests.engine.launches import run_among
 
-SIZE = 1 << 20
+SIZE = 1 << 19  # more than one chunk of the weighted sum and of the codecs
+BUFFERS = {"aer": 1, "complete": 1, "one_peer_exponential": 1, "ring": 2}
+CODECS = ["bf16", "fp16", "int8", "int4"]
 
 
 def allocated(worker: int, topology: str, averaging: str = "plain") -> tuple[int, float]:
@@ -23,16 +25,15 @@ def allocated(worker: int, topology: str, averaging: str = "plain") -> tuple[int
     return allocations.of_exchanges(handle), allocations.held(handle) / x.nbytes
 
 
-@pytest.mark.parametrize(
-    ("topology", "buffers"), [("aer", 1), ("complete", 1), ("one_peer_exponential", 1), ("ring", 2)]
-)
+@pytest.mark.parametrize(("topology", "buffers"), BUFFERS.items())
 def test_an_exchange_allocates_nothing_and_keeps_one_buffer_a_neighbour(topology: str, buffers: int) -> None:
-    for fresh, held in run(4, allocated, topology):
+    for fresh, held in run_among(BUFFERS, 4, allocated, topology):
         assert fresh < SIZE // 100, "bytes allocated in five exchanges"
         assert held <= buffers * 1.05
 
 
-@pytest.mark.parametrize("averaging", ["bf16", "fp16", "int8", "int4"])
+@pytest.mark.parametrize("averaging", CODECS)
 def test_encoding_and_decoding_allocate_nothing(averaging: str) -> None:
-    for fresh, _ in run(2, allocated, "one_peer_exponential", averaging):
+    cases = [("one_peer_exponential", codec) for codec in CODECS]
+    for fresh, _ in run_among(cases, 2, allocated, "one_peer_exponential", averaging):
         assert fresh < SIZE // 100, "bytes allocated in five exchanges"

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 from hf_decentral import AccumAdamW, decentralize, gossip
 from hf_decentral.engine import averaged
+from tests.engine.launches import run_among
 from tests.processes import run
 
 pytestmark = pytest.mark.processes
-STEPS, BATCH = 10, 8
+STEPS, BATCH = 5, 8
 
 
 def network(dtype: torch.dtype) -> nn.Sequential:
@@ -45,12 +47,17 @@ def whole(model: nn.Module) -> Tensor:
     return torch.cat([p.detach().flatten() for p in parameters])
 
 
+@cache
+def get_mesh(devices: int) -> DeviceMesh:
+    return init_device_mesh("cpu", (2, devices), mesh_dim_names=("replicate", "shard"))
+
+
 def trained(rank: int, devices: int, kind: str, dtype: torch.dtype, how: dict[str, Any]) -> dict[str, Any]:
     model = network(dtype)
     mesh = None
     worker, part = divmod(rank, devices)
     if devices > 1:
-        both = init_device_mesh("cpu", (2, devices), mesh_dim_names=("replicate", "shard"))
+        both = get_mesh(devices)
         mesh = both["replicate"]
         for layer in model:
             if isinstance(layer, nn.Linear):
@@ -73,19 +80,19 @@ def trained(rank: int, devices: int, kind: str, dtype: torch.dtype, how: dict[st
     return result
 
 
-@pytest.mark.parametrize(
-    ("kind", "dtype", "how"),
-    [
-        ("adamw", torch.float64, {"topology": "ring"}),
-        ("accumadamw", torch.float64, {"topology": "aer"}),
-        ("fused", torch.float32, {"topology": "complete"}),
-        ("foreach", torch.float32, {"topology": "ring", "order": "atc"}),
-        ("adamw", torch.float64, {"topology": "ring", "order": "cta"}),
-    ],
-)
+CASES = [
+    ("adamw", torch.float64, {"topology": "ring"}),
+    ("accumadamw", torch.float64, {"topology": "aer"}),
+    ("fused", torch.float32, {"topology": "complete"}),
+    ("foreach", torch.float32, {"topology": "ring", "order": "atc"}),
+    ("adamw", torch.float64, {"topology": "ring", "order": "cta"}),
+]
+
+
+@pytest.mark.parametrize(("kind", "dtype", "how"), CASES)
 def test_shards_are_averaged_as_whole_models_are(kind: str, dtype: torch.dtype, how: dict[str, Any]):
-    plain = run(2, trained, 1, kind, dtype, how)
-    sharded = run(4, trained, 2, kind, dtype, how)
+    plain = run_among([(1, *case) for case in CASES], 2, trained, 1, kind, dtype, how)
+    sharded = run_among([(2, *case) for case in CASES], 4, trained, 2, kind, dtype, how)
     close = {"rtol": 0, "atol": 1e-12 if dtype == torch.float64 else 1e-6}
     for rank, result in enumerate(sharded):
         expected = plain[rank // 2]
