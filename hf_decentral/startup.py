@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -86,11 +87,16 @@ def find_launcher_config() -> Path | None:
 
 def _list_parent_commands() -> list[tuple[list[str], Path]]:
     """Return the command line and working directory of each parent process, nearest first."""
+    return _read_parent_commands(os.getpid(), os.getppid())
+
+
+@cache  # settings are resolved several times for each Trainer
+def _read_parent_commands(pid: int, parent_pid: int) -> list[tuple[list[str], Path]]:
     import psutil
 
     found = []
     with suppress(psutil.Error):
-        for parent in psutil.Process().parents():
+        for parent in psutil.Process(pid).parents():
             with suppress(psutil.Error, OSError):
                 found.append((parent.cmdline(), Path(parent.cwd())))
     return found

@@ -7,18 +7,20 @@ returned. The functions stand at the top of a test module, so that a process can
 from __future__ import annotations
 
 import atexit
+import gc
 import io
 import multiprocessing
 import os
 import pickle
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from time import monotonic
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -50,6 +52,9 @@ def _child(file: int) -> None:
     answer = Connection(file)
     function, rank, workers, port, args = answer.recv()
     torch.set_num_threads(1)
+    # gloo's thread spins if it preempts a sender that holds a lock. The threads started below inherit this.
+    with suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     os.environ.update(
         RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(workers), GROUP_RANK="0", GLOO_SOCKET_IFNAME="lo"
     )
@@ -104,3 +109,24 @@ def run(workers: int, function: Callable[..., Any], *args: Any, timeout: float =
         if outcome.error or outcome.exit_code != 0:
             raise RuntimeError(f"worker {rank} ended with {outcome.exit_code}:\n{outcome.error}")
     return [outcome.value for outcome in result]
+
+
+def _call_each(rank: int, function: Callable[..., Any], cases: Mapping[Any, tuple[Any, ...]]) -> list[Any]:
+    values = []
+    for name, args in cases.items():
+        try:
+            with patch.dict(os.environ):
+                values.append(function(rank, *args))
+        except Exception as error:
+            raise RuntimeError(f"case {name!r} failed") from error
+        gc.collect()  # so that the next case releases this one's process groups
+        dist.barrier()  # and finds its files
+    return values
+
+
+def run_cases(
+    workers: int, function: Callable[..., Any], cases: Mapping[Any, tuple[Any, ...]], timeout: float = 280
+) -> dict[Any, list[Any]]:
+    """Return what ``run(workers, function, *args)`` would for each named case, from a single launch."""
+    by_rank = run(workers, _call_each, function, cases, timeout=timeout)
+    return {name: [values[k] for values in by_rank] for k, name in enumerate(cases)}

@@ -22,6 +22,7 @@ import ctypes
 import fcntl
 import gc
 import importlib.metadata
+import inspect
 import io
 import marshal
 import multiprocessing.connection
@@ -59,6 +60,13 @@ MODULES = (
     "torch._dynamo", "torch.distributed.run", "torch.distributed.fsdp", "torch.distributed.checkpoint",
     "torch.utils.data", "transformers.models.gpt2.modeling_gpt2", "datasets", "accelerate.commands.launch",
     "tabulate", "pytest", "hf_decentral.run.patches", "hf_decentral.cli", "hf_decentral.text.pretraining",
+)  # fmt: skip
+# Imported on first use; these come with extras or with some versions only.
+OPTIONAL_MODULES = (
+    "torch.profiler._cupti_monitor", "torch.utils.serialization", "numpy.ctypeslib", "encodings.latin_1",
+    "typer._adapters", "rich.table", "hf_decentral.cli.app", "hf_decentral.launch.launcher", "nltk",
+    "sacrebleu", "transformers.models.marian.modeling_marian", "transformers.trainer_seq2seq",
+    "torch._dynamo.repro.after_dynamo", "torch._dynamo.backends.debugging", "encodings.idna",
 )  # fmt: skip
 # The package imports the modules of these on demand, which each fork would do again.
 PACKAGES = (
@@ -232,6 +240,9 @@ def _preload() -> None:
     """Import what most forks need, and build the tables that they would each build."""
     for module in MODULES:
         importlib.import_module(module)
+    for module in OPTIONAL_MODULES:
+        with suppress(Exception):
+            importlib.import_module(module)
     for package in PACKAGES:
         for module in pkgutil.iter_modules([str(ROOT / "hf_decentral" / package)]):
             if module.name != "elastic":
@@ -241,6 +252,9 @@ def _preload() -> None:
         importlib.import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("gpt2")
     # Accelerate parses a package's metadata each time it asks whether the package is installed.
     importlib.metadata.metadata = cache(importlib.metadata.metadata)
+    imports: Any = importlib.import_module("accelerate.utils.imports")
+    imports._is_package_available = cache(imports._is_package_available)
+    inspect.stack()  # maps all modules to their files, which torchrun would spend a second on
 
 
 def _paths(environment: dict[str, str]) -> list[str]:
