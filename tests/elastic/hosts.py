@@ -5,11 +5,22 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 from datetime import timedelta
+from itertools import count
 
 import torch.distributed as dist
 
 from hf_decentral.elastic.lighthouse import serve
 from tests import processes
+
+_servers, _numbers = ExitStack(), count()
+
+
+def start_lighthouse(rank, store):
+    """Point all hosts to a new lighthouse. Collective. An old one makes a run wait for the last to expire."""
+    key = f"lighthouse {next(_numbers)}"
+    if rank == 0:
+        store.set(key, _servers.enter_context(serve("127.0.0.1:0", heartbeat_timeout=8)))
+    os.environ["DECENTRAL_LIGHTHOUSE"] = store.get(key).decode()
 
 
 def _host(rank, function, args):
@@ -20,7 +31,7 @@ def _host(rank, function, args):
     dist.destroy_process_group()
     for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE"):
         del os.environ[name]
-    with ExitStack() as stack:
+    with _servers as stack:
         if rank == 0:
             store.set("lighthouse", stack.enter_context(serve("127.0.0.1:0", heartbeat_timeout=heartbeat)))
         os.environ.update(

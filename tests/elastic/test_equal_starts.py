@@ -63,6 +63,8 @@ def with_lighthouse(rank, store, folder):
         number = next(numbers)
         store.set(f"{rank} has {number}", "")
         store.wait([f"{host} has {number}" for host in range(2)])
+        if resume or name != "empty":  # one restart meets the lighthouse of its first run
+            hosts.start_lighthouse(rank, store)
         return result
 
     def restart(name, options, last_steps):

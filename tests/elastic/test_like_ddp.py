@@ -144,6 +144,7 @@ def with_lighthouse(rank, store, folder):
     results = {"a loop": train_in_a_loop(5 + rank, lighthouse=True)}  # all take the first host's seed
     for case, mixins in (CASES | {"weighted": (Weighted,)}).items():
         wait_for_all(case)
+        hosts.start_lighthouse(rank, store)
         results[case] = train(DecentralizedTrainer, DecentralizedTrainingArguments, folder, case, *mixins)
     wait_for_all("ended")
     return results

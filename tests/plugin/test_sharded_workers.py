@@ -10,13 +10,14 @@ import pytest
 import torch
 from accelerate import Accelerator
 from accelerate.parallelism_config import ParallelismConfig
+from accelerate.state import AcceleratorState, GradientState, PartialState
 from accelerate.utils import FullyShardedDataParallelPlugin
 from safetensors.torch import load_file
 from torch.distributed.tensor import DTensor
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import DecentralizedPlugin
-from tests.processes import outcomes, run
+from tests.processes import outcomes, run, run_cases
 from tests.sharding import take_processors_for_accelerators
 
 pytestmark = pytest.mark.processes
@@ -33,6 +34,8 @@ def accelerator(workers: int, devices: int, version: int = 2) -> Accelerator:
         "MASTER_PORT": "29500",
         "LOCAL_WORLD_SIZE": os.environ["WORLD_SIZE"],
     }  # looked at, though all are joined already
+    for state in (AcceleratorState, GradientState, PartialState):
+        state._reset_state()
     if devices == 1:
         return Accelerator(cpu=True)
     take_processors_for_accelerators()
@@ -99,9 +102,13 @@ def trained(rank: int, devices: int, folder: str) -> dict[str, Any]:
     return result
 
 
-def test_workers_of_two_processes_train_as_whole_ones(tmp_path: Path):
+def trained_and_resumed_sharded(rank: int, folder: str) -> dict[str, Any]:
+    return trained(rank, 2, folder) | {"of whole workers": resumed_sharded(rank, f"{folder}/1")}
+
+
+def test_workers_of_two_processes_train_as_whole_ones_and_resume_from_each_other(tmp_path: Path):
     whole = run(2, trained, 1, str(tmp_path))
-    sharded = run(4, trained, 2, str(tmp_path))
+    sharded = run(4, trained_and_resumed_sharded, str(tmp_path))
     for rank, result in enumerate(sharded):
         expected = whole[rank // 2]
         for name in ("own", "mean", "later"):
@@ -116,6 +123,11 @@ def test_workers_of_two_processes_train_as_whole_ones(tmp_path: Path):
     model.load_state_dict(saved, strict=False)
     values = torch.cat([p.detach().flatten() for p in model.parameters()])
     torch.testing.assert_close(values, sharded[0]["mean"], rtol=0, atol=1e-6)
+    # Another mesh goes on from the consensus.
+    for own in run(2, resumed_otherwise, str(tmp_path / "2")):
+        torch.testing.assert_close(own, sharded[0]["mean"], rtol=0, atol=1e-6)
+    for result in sharded:
+        torch.testing.assert_close(result["of whole workers"], whole[0]["mean"], rtol=0, atol=1e-6)
 
 
 def resumed_otherwise(rank: int, folder: str) -> torch.Tensor:
@@ -130,36 +142,33 @@ def resumed_sharded(rank: int, folder: str) -> torch.Tensor:
     return loop.weights()
 
 
-def test_another_mesh_goes_on_from_the_consensus(tmp_path: Path):
-    mean = run(4, trained, 2, str(tmp_path))[0]["mean"]
-    for own in run(2, resumed_otherwise, str(tmp_path / "2")):
-        torch.testing.assert_close(own, mean, rtol=0, atol=1e-6)
-    whole = run(2, trained, 1, str(tmp_path))[0]["mean"]
-    for own in run(4, resumed_sharded, str(tmp_path / "1")):
-        torch.testing.assert_close(own, whole, rtol=0, atol=1e-6)
-
-
-def reduced(rank: int, averaging: str, hosts: int, folder: str, width: int = 16) -> dict[str, Any]:
+def reduced(rank: int, averaging: str, hosts: int, folder: str, width: int) -> dict[str, Any]:
     how = {"hosts": hosts, "workers_per_host": 4 // hosts}
     loop = Loop(rank, 2, "allreduce", width, averaging=averaging, **({} if averaging == "plain" else how))
     loop.train(6)
     result = {"own": loop.weights(), "bytes": loop.plugin.sent_bytes, "workers": loop.plugin.workers}
+    if not folder:
+        return result
     loop.accelerator.save_state(folder)
-    loop.train(3)
+    loop.train(2)
     result["later"] = loop.weights()
     loop.accelerator.load_state(folder)
     loop.step = 6
-    loop.train(3)
+    loop.train(2)
     result["again"] = loop.weights()
     return result
 
 
 def test_gradients_travel_in_codes_between_workers(tmp_path: Path):
     width = 128  # small shards are not quantized
-    exact = run(4, reduced, "plain", 2, str(tmp_path / "plain"), width)[0]
+    cases = {
+        "exact": ("plain", 2, str(tmp_path / "plain"), width),
+        "coded": ("int8", 2, str(tmp_path / "saved"), width),
+        "together": ("int8", 1, "", width),
+    }
+    (exact, *_), coded, together = run_cases(4, reduced, cases).values()
     assert torch.equal(exact["again"], exact["later"]) and exact["workers"] == 2
     assert exact["bytes"] == 6 * 4 * len(exact["own"]) / 2  # a process of two sends half of the gradients
-    coded = run(4, reduced, "int8", 2, str(tmp_path / "saved"), width)
     for result in coded:
         assert torch.equal(result["own"], coded[0]["own"])
         assert (
@@ -167,7 +176,6 @@ def test_gradients_travel_in_codes_between_workers(tmp_path: Path):
         )  # Adam makes much of little
         assert torch.equal(result["again"], result["later"])
     assert 0 < coded[0]["bytes"] < 0.3 * exact["bytes"]
-    together = run(4, reduced, "int8", 1, str(tmp_path / "one"), width)
     assert torch.equal(together[0]["own"], exact["own"])  # on one host they travel as they are
 
 
@@ -179,18 +187,24 @@ def resumed_reducing(rank: int, devices: int, averaging: str, folder: str) -> to
     return weights
 
 
+def saved_and_resumed_sharded(rank: int, folder: str) -> list[torch.Tensor]:
+    saved = trained_plainly(rank, 2, f"{folder}/plain")
+    # In codes, as FSDP2 cuts the model otherwise then.
+    return [saved, *(resumed_reducing(rank, 2, "int8", f"{folder}/{name}") for name in ("plain", "whole"))]
+
+
 def test_all_reduce_goes_on_from_what_others_saved(tmp_path: Path):
-    saved = run(4, reduced, "plain", 2, str(tmp_path / "plain"))[0]["own"]
-    for devices in (2, 1):  # in codes, as FSDP2 cuts the model otherwise then; and on one device each
-        for own in run(2 * devices, resumed_reducing, devices, "int8", str(tmp_path / "plain")):
-            assert torch.equal(own, saved)
-    whole = run(2, trained_whole, str(tmp_path / "whole"))[0]
-    for own in run(4, resumed_reducing, 2, "int8", str(tmp_path / "whole")):
-        assert torch.equal(own, whole)
+    whole = run(2, trained_plainly, 1, str(tmp_path / "whole"))[0]
+    sharded = run(4, saved_and_resumed_sharded, str(tmp_path))
+    saved = sharded[0][0]
+    for _, of_sharded, of_whole in sharded:
+        assert torch.equal(of_sharded, saved) and torch.equal(of_whole, whole)
+    for own in run(2, resumed_reducing, 1, "int8", str(tmp_path / "plain")):
+        assert torch.equal(own, saved)
 
 
-def trained_whole(rank: int, folder: str) -> torch.Tensor:
-    loop = Loop(rank, 1, "allreduce")
+def trained_plainly(rank: int, devices: int, folder: str) -> torch.Tensor:
+    loop = Loop(rank, devices, "allreduce")
     loop.train(2)
     loop.accelerator.save_state(folder)
     return loop.weights()

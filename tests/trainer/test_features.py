@@ -14,7 +14,7 @@ from torch import Tensor
 from transformers import TrainerCallback
 
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from tests.processes import outcomes, run
+from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Replicas, Rows, model, settings, stock, trainer, weights
 
 pytestmark = pytest.mark.processes
@@ -30,32 +30,28 @@ def _trained(rank: int, folder: str, changed: dict[str, Any]) -> tuple[Tensor, f
     return weights(result.model), after, [line["loss"] for line in result.state.log_history if "loss" in line]
 
 
-@pytest.mark.parametrize(
-    "changed",
-    [
-        {"bf16": True},
-        {"activation_checkpointing": True, "activation_checkpointing_kwargs": {"use_reentrant": True}},
-        {"activation_checkpointing": True, "activation_checkpointing_kwargs": {"use_reentrant": False}},
-        {"torch_compile": True, "torch_compile_backend": "eager"},
-        {"train_sampling_strategy": "group_by_length"},
-        {"dataloader_drop_last": True, "per_device_eval_batch_size": 1},
-        {"lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "steps", "eval_steps": 2},
-        {"neftune_noise_alpha": 1.0, "label_smoothing_factor": 0.1},
-    ],
-    ids=[
-        "bf16",
-        "reentrant",
-        "not reentrant",
-        "compiled",
-        "by length",
-        "drop last",
-        "plateau",
-        "noise and smoothing",
-    ],
-)
-def test_what_a_trainer_can_do_works_with_gossip(tmp_path: Path, changed: dict[str, Any]) -> None:
-    first, second = run(2, _trained, str(tmp_path), changed)
-    assert torch.equal(first[0], second[0]) and first[1:] == second[1:]
+FEATURES = {
+    "reentrant": {
+        "activation_checkpointing": True,
+        "activation_checkpointing_kwargs": {"use_reentrant": True},
+    },
+    "not reentrant": {
+        "activation_checkpointing": True,
+        "activation_checkpointing_kwargs": {"use_reentrant": False},
+    },
+    "by length": {"train_sampling_strategy": "group_by_length"},
+    "drop last": {"dataloader_drop_last": True, "per_device_eval_batch_size": 1},
+    "plateau": {"lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "steps", "eval_steps": 2},
+    "noise and smoothing": {"neftune_noise_alpha": 1.0, "label_smoothing_factor": 0.1},
+    "bf16": {"bf16": True},
+    "compiled": {"torch_compile": True, "torch_compile_backend": "eager"},  # last, since it patches torch
+}
+
+
+def test_what_a_trainer_can_do_works_with_gossip(tmp_path: Path) -> None:
+    cases = {name: (str(tmp_path / name), changed) for name, changed in FEATURES.items()}
+    for name, (first, second) in run_cases(2, _trained, cases).items():
+        assert torch.equal(first[0], second[0]) and first[1:] == second[1:], name
 
 
 def _alone(rank: int, folder: str) -> tuple[Tensor, Tensor]:
@@ -142,10 +138,11 @@ def _one_window(rank: int, folder: str, kind: str) -> tuple[Tensor, Tensor]:
     return replicas.seen[0] - start, -1e-2 * gradient
 
 
-@pytest.mark.parametrize("kind", ["the model's", "compute_loss", "compute_loss_func"])
-def test_an_accumulated_window_is_one_batch_of_the_worker_s_own_tokens(tmp_path: Path, kind: str) -> None:
-    for step, by_hand in run(2, _one_window, str(tmp_path), kind):
-        torch.testing.assert_close(step, by_hand, atol=1e-7, rtol=1e-4)
+def test_an_accumulated_window_is_one_batch_of_the_worker_s_own_tokens(tmp_path: Path) -> None:
+    cases = {kind: (str(tmp_path), kind) for kind in ("the model's", "compute_loss", "compute_loss_func")}
+    for kind, results in run_cases(2, _one_window, cases).items():
+        for step, by_hand in results:
+            torch.testing.assert_close({kind: step}, {kind: by_hand}, atol=1e-7, rtol=1e-4)
 
 
 def _quiet(rank: int, folder: str) -> list[str]:

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import IterableDataset, Subset
 from transformers import EarlyStoppingCallback, TrainerCallback
 
-from tests.processes import outcomes, run
+from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Rows, trainer, weights
 
 pytestmark = pytest.mark.processes
@@ -37,34 +37,32 @@ def _one_worker_wants(rank: int, folder: str, event: str, flag: str, changed: di
     return result.state.global_step, evaluated, weights(result.model)
 
 
-@pytest.mark.parametrize(
-    ("event", "changed"),
-    [
-        ("on_step_end", {}),
-        ("on_step_begin", {"gradient_accumulation_steps": 2}),
-        ("on_substep_end", {"gradient_accumulation_steps": 2}),
-        ("on_optimizer_step", {}),
-        ("on_log", {"logging_steps": 3}),
-        ("on_evaluate", {"eval_strategy": "steps", "eval_steps": 3}),
-        ("on_save", {"save_strategy": "steps", "save_steps": 3}),
-    ],
-)
-def test_a_stop_of_one_worker_stops_all_at_the_same_step(
-    tmp_path: Path, event: str, changed: dict[str, Any]
-) -> None:
-    results = run(3, _one_worker_wants, str(tmp_path), event, "should_training_stop", changed)
-    assert len({steps for steps, _, _ in results}) == 1 and results[0][0] in (3, 4)
-    assert torch.equal(results[0][2], results[2][2])
+STOPS = {
+    "on_step_end": {},
+    "on_step_begin": {"gradient_accumulation_steps": 2},
+    "on_substep_end": {"gradient_accumulation_steps": 2},
+    "on_optimizer_step": {},
+    "on_log": {"logging_steps": 3},
+    "on_evaluate": {"eval_strategy": "steps", "eval_steps": 3},
+    "on_save": {"save_strategy": "steps", "save_steps": 3},
+}
 
 
-@pytest.mark.parametrize("flag", ["should_evaluate", "should_save", "should_log", "should_epoch_stop"])
-def test_other_wishes_are_common_too(tmp_path: Path, flag: str) -> None:
-    results = run(2, _one_worker_wants, str(tmp_path), "on_step_end", flag, {})
-    assert [steps for steps, _, _ in results] == [8, 8]
-    if flag == "should_evaluate":
-        assert all(3 in evaluated for _, evaluated, _ in results)
-    if flag == "should_save":
-        assert (tmp_path / "checkpoint-3" / "decentral.json").is_file()
+def test_a_stop_of_one_worker_stops_all_at_the_same_step(tmp_path: Path) -> None:
+    cases = {event: (str(tmp_path / event), event, "should_training_stop", STOPS[event]) for event in STOPS}
+    for event, results in run_cases(3, _one_worker_wants, cases).items():
+        assert len({steps for steps, _, _ in results}) == 1 and results[0][0] in (3, 4), event
+        assert torch.equal(results[0][2], results[2][2]), event
+
+
+def test_other_wishes_are_common_too(tmp_path: Path) -> None:
+    flags = ("should_evaluate", "should_save", "should_log", "should_epoch_stop")
+    cases = {flag: (str(tmp_path / flag), "on_step_end", flag, {}) for flag in flags}
+    results = run_cases(2, _one_worker_wants, cases)
+    for flag in flags:
+        assert [steps for steps, _, _ in results[flag]] == [8, 8], flag
+    assert all(3 in evaluated for _, evaluated, _ in results["should_evaluate"])
+    assert (tmp_path / "should_save" / "checkpoint-3" / "decentral.json").is_file()
 
 
 class Watches(TrainerCallback):
@@ -135,19 +133,18 @@ def _streamed(rank: int, folder: str, rows: list[int], changed: dict[str, Any]) 
     return result.state.global_step, weights(result.model)
 
 
-@pytest.mark.parametrize(
-    ("rows", "changed"),
-    [
-        ([20, 6, 12], {}),
-        ([10, 18, 18], {"gradient_accumulation_steps": 3, "max_steps": 3}),
-        ([40, 40, 40], {}),
-    ],
-    ids=["one ends early", "in the middle of a window", "longer than the run"],
-)
-def test_streams_of_unknown_length(tmp_path: Path, rows: list[int], changed: dict[str, Any]) -> None:
-    results = run(3, _streamed, str(tmp_path), rows, changed)
-    assert {steps for steps, _ in results} == {changed.get("max_steps", 8)}
-    assert torch.equal(results[0][1], results[2][1])
+STREAMS = {
+    "one ends early": ([20, 6, 12], {}),
+    "in the middle of a window": ([10, 18, 18], {"gradient_accumulation_steps": 3, "max_steps": 3}),
+    "longer than the run": ([40, 40, 40], {}),
+}
+
+
+def test_streams_of_unknown_length(tmp_path: Path) -> None:
+    cases = {name: (str(tmp_path / name), *case) for name, case in STREAMS.items()}
+    for name, results in run_cases(3, _streamed, cases).items():
+        assert {steps for steps, _ in results} == {STREAMS[name][1].get("max_steps", 8)}, name
+        assert torch.equal(results[0][1], results[2][1]), name
 
 
 class Once(Stream):

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from tests.processes import run
+from tests.processes import run, run_cases
 from tests.sharding import take_processors_for_accelerators
 from tests.trainer import runs
 
@@ -50,9 +50,14 @@ def trained(rank: int, folder: str, resume: bool, how: dict[str, Any]) -> dict[s
     return {"weights": weights(run.model), "loss": loss, "logs": run.state.log_history}
 
 
+def trained_and_resumed(folder: Path, how: dict[str, Any]) -> list[list[dict[str, Any]]]:
+    return list(
+        run_cases(4, trained, {resume: (str(folder), resume, how) for resume in (False, True)}).values()
+    )
+
+
 def test_it_trains_resumes_and_saves_the_consensus(tmp_path: Path):
-    results = run(4, trained, str(tmp_path), False, {})
-    again = run(4, trained, str(tmp_path), True, {})
+    results, again = trained_and_resumed(tmp_path, {})
     for result, other in zip(results, again, strict=True):
         assert torch.equal(result["weights"], results[0]["weights"])  # the consensus, after train()
         assert torch.equal(other["weights"], result["weights"])
@@ -77,19 +82,20 @@ def began(
 
 def test_two_devices_train_as_one_and_resume_from_each_other(tmp_path: Path):
     one, two = str(tmp_path / "1"), str(tmp_path / "2")
-    (whole, loss), (shared, same) = run(2, began, 1, one, 3)[0], run(4, began, 2, two, 3)[0]
+    whole, loss = run(2, began, 1, one, 3)[0]
+    resumed = {folder: (2, f"{folder}/again", 3, f"{folder}/checkpoint-3") for folder in (two, one)}
+    sharded = run_cases(4, began, {"first": (2, two, 3), **resumed})
+    shared, same = sharded["first"][0]
     # Though rows have different numbers of tokens.
     torch.testing.assert_close(shared, whole, rtol=0, atol=1e-4)
     assert same == pytest.approx(loss, abs=1e-4)
-    for devices, folder, saved in ((2, two, shared), (1, two, shared), (2, one, whole)):
-        resumed, _ = run(2 * devices, began, devices, f"{folder}/again", 3, f"{folder}/checkpoint-3")[0]
-        assert torch.equal(resumed, saved)
+    assert torch.equal(sharded[two][0][0], shared) and torch.equal(sharded[one][0][0], whole)
+    assert torch.equal(run(2, began, 1, f"{two}/again", 3, f"{two}/checkpoint-3")[0][0], shared)
 
 
 def test_quantized_gradients_resume_bit_for_bit(tmp_path: Path):
     how = {"topology": "allreduce", "averaging": "int4", "hosts": "2,2"}
-    whole = run(4, trained, str(tmp_path), False, how)
-    again = run(4, trained, str(tmp_path), True, how)
+    whole, again = trained_and_resumed(tmp_path, how)
     for result, other in zip(whole, again, strict=True):
         assert torch.equal(result["weights"], whole[0]["weights"])
         assert torch.equal(other["weights"], result["weights"])

@@ -13,7 +13,7 @@ from transformers import GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral.engine.registry import list_handles
 from hf_decentral.trainer import DecentralizedTrainer
-from tests.processes import outcomes, run
+from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Replicas, Rows, stock, trainer, weights
 
 pytestmark = pytest.mark.processes
@@ -31,13 +31,15 @@ def _against_stock(rank: int, folder: str, changed: dict[str, Any]) -> tuple[Any
     return tuple(results)
 
 
-@pytest.mark.parametrize(
-    "changed", [{"optim": "adamw_torch"}, {"optim": "sgd", "gradient_accumulation_steps": 2}]
-)
-def test_allreduce_is_the_stock_trainer_bit_for_bit(tmp_path: Path, changed: dict[str, Any]) -> None:
-    for theirs, ours in run(2, _against_stock, str(tmp_path), changed):
-        assert torch.equal(theirs[0], ours[0])
-        assert theirs[1:] == ours[1:]
+def test_allreduce_is_the_stock_trainer_bit_for_bit(tmp_path: Path) -> None:
+    cases = {
+        optim: (str(tmp_path / optim), {"optim": optim, "gradient_accumulation_steps": window})
+        for optim, window in (("adamw_torch", 1), ("sgd", 2))
+    }
+    for optim, results in run_cases(2, _against_stock, cases).items():
+        for theirs, ours in results:
+            assert torch.equal(theirs[0], ours[0]), optim
+            assert theirs[1:] == ours[1:], optim
 
 
 def _unnamed(rank: int, folder: str) -> list[str]:
@@ -82,18 +84,25 @@ def _trained(rank: int, folder: str, changed: dict[str, Any]) -> dict[str, Any]:
     return {"last": replicas.seen[-1], "after": after, "eval": evaluated, "logs": result.state.log_history}
 
 
-@pytest.mark.parametrize("optim", ["accumadam", "adamw_torch", "dsgd", "dmuon"])
-def test_workers_differ_while_they_train_and_end_as_the_consensus(tmp_path: Path, optim: str) -> None:
-    results = run(3, _trained, str(tmp_path), {"optim": optim, "topology": "ring"})
-    last = torch.stack([item["last"] for item in results])
-    assert not torch.equal(last[0], last[1])
+def _assert_apart_then_equal(name: str, results: list[dict[str, Any]]) -> None:
+    assert not torch.equal(results[0]["last"], results[1]["last"]), name
     for item in results:
-        assert torch.equal(item["after"], results[0]["after"])
-        assert item["eval"] == results[0]["eval"]
-    # the exchange that is under way at the end keeps the mean
-    torch.testing.assert_close(results[0]["after"], last.mean(0), atol=1e-6, rtol=0)
-    saved = GPT2LMHeadModel.from_pretrained(tmp_path / "model")
-    assert torch.equal(weights(saved), results[0]["after"])
+        assert torch.equal(item["after"], results[0]["after"]), name
+        assert item["eval"] == results[0]["eval"], name
+
+
+def test_workers_differ_while_they_train_and_end_as_the_consensus(tmp_path: Path) -> None:
+    cases = {
+        optim: (str(tmp_path / optim), {"optim": optim, "topology": "ring"})
+        for optim in ("accumadam", "adamw_torch", "dsgd", "dmuon")
+    }
+    for optim, results in run_cases(3, _trained, cases).items():
+        _assert_apart_then_equal(optim, results)
+        # the exchange that is under way at the end keeps the mean
+        mean = torch.stack([item["last"] for item in results]).mean(0)
+        torch.testing.assert_close({optim: results[0]["after"]}, {optim: mean}, atol=1e-6, rtol=0)
+        saved = GPT2LMHeadModel.from_pretrained(tmp_path / optim / "model")
+        assert torch.equal(weights(saved), results[0]["after"]), optim
 
 
 def test_logs_tell_of_all_workers(tmp_path: Path) -> None:
@@ -154,15 +163,14 @@ def test_one_worker_that_saves_alone_in_training_is_reported(tmp_path: Path) -> 
     assert second.error
 
 
-@pytest.mark.parametrize(("algorithm", "period"), [("slowmo", 2), ("osgp", None), ("oldsgd", 2)])
-def test_an_algorithm_by_name(tmp_path: Path, algorithm: str, period: int | None) -> None:
+def test_an_algorithm_by_name(tmp_path: Path) -> None:
     """Its optimizer, order and rounds are taken where nothing else is asked for."""
-    results = run(3, _trained, str(tmp_path), {"algorithm": algorithm, "period": period, "max_steps": 7})
-    last = torch.stack([item["last"] for item in results])
-    assert not torch.equal(last[0], last[1])
-    for item in results:
-        assert torch.equal(item["after"], results[0]["after"])
-        assert item["eval"] == results[0]["eval"]
+    cases = {
+        name: (str(tmp_path / name), {"algorithm": name, "period": period, "max_steps": 7})
+        for name, period in (("slowmo", 2), ("osgp", None), ("oldsgd", 2))
+    }
+    for name, results in run_cases(3, _trained, cases).items():
+        _assert_apart_then_equal(name, results)
 
 
 class Distances(TrainerCallback):
