@@ -175,10 +175,16 @@ class Machines:
         self.kill(host)
 
     def kill(self, host: int) -> None:
-        """Kill all processes of a machine."""
-        for pid in self.processes(host):
-            with suppress(psutil.Error):
-                psutil.Process(pid).kill()
+        """Kill all processes of a machine, and wait until they are gone and their ports are free."""
+
+        def none_was_left():
+            pids = self.processes(host)
+            for pid in pids:
+                with suppress(psutil.Error):
+                    psutil.Process(pid).kill()
+            return not pids
+
+        wait_until(none_was_left, f"the end of the killed processes on {NAMES[host]}")
 
     def _kill_all(self) -> None:
         for host in range(len(self.folders)):

@@ -19,11 +19,16 @@ while not os.path.exists("finish"):
     time.sleep(0.02)
 os._exit(0)
 """
-# The example, slowed down until the test has seen enough.
+# The example, slowed down more with each step until the test has seen enough: 40 steps last 100 s.
 PACED = """
-import os, runpy, time
+import itertools, os, runpy, time
 from torch.optim.optimizer import register_optimizer_step_post_hook
-register_optimizer_step_post_hook(lambda *_: None if os.path.exists("hurry") else time.sleep(1))
+steps = itertools.count(1)
+def pace(*_):
+    until = time.monotonic() + min(0.2 * next(steps), 3)
+    while time.monotonic() < until and not os.path.exists("hurry"):
+        time.sleep(0.1)
+register_optimizer_step_post_hook(pace)
 runpy.run_path("train.py", run_name="__main__")
 """
 
@@ -32,9 +37,10 @@ def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp
     with Machines(tmp_path, 3) as machines:
         machines.write("train.py", EXAMPLE.read_text())
         machines.write("paced.py", PACED)
-        flags = "--max_steps 50 --per_device_train_batch_size 2 --logging_steps 1 --disable_tqdm true"
+        flags = "--max_steps 40 --per_device_train_batch_size 2 --logging_steps 1 --disable_tqdm true"
         first, victim, last = machines.launch_all(f"--elastic --set comm_timeout=20 paced.py {flags}")
-        victim.expect("'loss'")
+        for launcher in (first, victim, last):
+            launcher.expect("'loss'")
         machines.kill(1)
         first.expect("lost slot 1")
         first.expect("To bring it back")
@@ -43,7 +49,7 @@ def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp
         machines.write("hurry", "")
         assert [launcher.end() for launcher in (first, returned, last)] == [0, 0, 0], first.output
         machines.wait_until_empty()
-    assert "in int4" in first.output and first.output.count("{'loss'") == 50
+    assert "in int4" in first.output and first.output.count("{'loss'") == 40
     assert (machines.folders[0] / "runs/first/model.safetensors").exists()
 
 
@@ -52,8 +58,8 @@ def test_restarts_a_vanished_machine_and_the_return_of_the_first(tmp_path):
         machines.write("slot.py", SLOT)
         line = "--elastic --max-restarts 1 slot.py"
         first, middle, last = machines.launch_all(line)
-        middle.expect("slot 1 of 3 runs")
-        last.expect("slot 2 of 3 runs")
+        for slot, launcher in enumerate((first, middle, last)):
+            launcher.expect(f"slot {slot} of 3 runs")
 
         (machines.folders[1] / "fail").touch()
         assert middle.end() == 1 and middle.output.count("Restarting") == 1
@@ -72,6 +78,7 @@ def test_restarts_a_vanished_machine_and_the_return_of_the_first(tmp_path):
         middle = machines.launch(1, first.join_line())
         last.expect("slot 2 of 3 runs", times=2)
 
+        first.expect("slot 0 of 3 runs")  # before that, it would not report who leaves
         middle.expect("slot 1 of 3 runs")
         middle.process.terminate()
         assert middle.end() == 143

@@ -7,10 +7,12 @@ import re
 import shlex
 import signal
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
+from hf_decentral.launch import signals
 from tests.launch.rig import Machines, needs_namespaces, wait_until
 
 pytestmark = [needs_namespaces, pytest.mark.processes]
@@ -28,7 +30,7 @@ import os, signal, sys, time
 rank, signals = os.environ["RANK"], []
 for number in (signal.SIGINT, signal.SIGTERM):
     signal.signal(number, lambda number, _: signals.append(number))
-os.write(1, f"worker {rank} is ready, one of {os.environ['LOCAL_WORLD_SIZE']} here\n".encode())
+os.write(1, f"worker {rank} is ready, one of {os.environ['LOCAL_WORLD_SIZE']} here\\n".encode())
 while not (signals and os.path.exists("may-save")):
     if os.path.exists(f"fail{rank}"):
         raise ValueError("[bold]row 7\\x07 is broken")
@@ -200,7 +202,11 @@ def test_signals_on_both_machines_reach_each_worker_once_and_a_slow_save_is_awai
 
 def test_a_second_ctrl_c_ends_all_at_once(two):
     first, other = start_waiting(two)
-    wait_until(lambda: other.process.send_signal(signal.SIGINT) or other.process.poll() is not None)
+    # Exactly two: a third could reach the launcher as it exits, when its handler is gone.
+    other.process.send_signal(signal.SIGINT)
+    other.expect("A second Ctrl-C")
+    time.sleep(2 * signals._DUPLICATE_SECONDS)
+    other.process.send_signal(signal.SIGINT)
     assert (first.end(), other.end()) == (130, 130)
     assert "Stopped at once" in first.output
 
