@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cmath
 import copy
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -72,7 +73,8 @@ class WorkerGradientComputer:
                 bad = [rows.start + row for row in _find_non_finite_workers(losses, grads)]
                 for name, grad in grads.items():
                     self._get_or_create_grad(name)[rows].copy_(grad)
-                    self._get_or_create_grad(name)[[*bad, *absent]] = 0.0
+                    if bad or absent:
+                        self._get_or_create_grad(name)[[*bad, *absent]] = 0.0
                 self.bad += [worker for worker in bad if worker not in absent]
         return self._losses
 
@@ -167,6 +169,8 @@ class WorkerGradientComputer:
 
 def _find_non_finite_workers(losses: Tensor, grads: dict[str, Tensor]) -> list[int]:
     """Return the indices of the workers whose loss or gradient has a NaN or infinity."""
+    if cmath.isfinite(sum((grad.sum() for grad in grads.values()), losses.sum()).item()):
+        return []  # any NaN or infinity would show in the sum
     wrong = ~losses.isfinite()
     for grad in grads.values():
         # The norm is much faster than isfinite(), but may overflow, so suspects are checked again below.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -132,6 +133,10 @@ class Simulation:
 
     def compute_train_loss(self) -> float:
         """Compute the next step's gradients, and return the live workers' mean training loss."""
+        return average_finite_losses(self._compute_gradients()[self._get_live_worker_indices()])
+
+    def _compute_gradients(self) -> Tensor:
+        """Compute the next step's gradients unless that is done, and return each worker's loss."""
         if self._losses is None:
             self._admit_joining_workers()
             if self.handle.plan.order is Order.CTA:
@@ -147,11 +152,11 @@ class Simulation:
                     self.done, self._cluster.count_finished_samples(self.setup, self.done), self.absent
                 )
             self._losses = losses
-        return average_finite_losses(self._losses[self._get_live_worker_indices()])
+        return self._losses
 
     def step(self) -> None:
         """Take one training step on all workers: local optimizer update and averaging."""
-        self.compute_train_loss()
+        self._compute_gradients()
         self.between_steps = False
         self.skipped += len(self.gradients.bad)
         self.optimizer.idle = frozenset(self.gradients.bad)
@@ -296,7 +301,8 @@ def build_gossip_plan(arguments: dict[str, Any]) -> Plan:
 
 def average_finite_losses(losses: Tensor) -> float:
     """Return the mean of the finite losses."""
-    return float(losses[losses.isfinite()].double().mean())
+    mean = float(losses.double().mean())
+    return mean if math.isfinite(mean) else float(losses[losses.isfinite()].double().mean())
 
 
 def make_non_finite_error(workers: Sequence[int], total: int, step: int) -> DecentralizedError:

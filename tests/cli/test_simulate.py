@@ -7,8 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -18,8 +16,9 @@ import pytest
 from hf_decentral.cli import main
 from hf_decentral.cli.simulate import Simulate
 from hf_decentral.simulator import plots
+from hf_decentral.simulator.lockstep import Simulation
 from hf_decentral.simulator.sweep import RunStore, SweepRunner
-from tests.warm import PYTHON
+from tests.warm import PYTHON, ROOT
 
 Typed = Callable[..., tuple[int, str, str]]
 SMALL = ("--dim", "5", "--steps", "6")
@@ -270,24 +269,27 @@ def test_help_teaches(typed: Typed):
         assert word in out
 
 
-def interrupt_the_first_steps() -> None:
-    """Press Ctrl-C once a run takes its steps, which is when it answers to it in its own way."""
+def interrupt_once(workers: int, step: int) -> None:
+    """Press Ctrl-C in this step of the next run with so many workers."""
+    take_step = Simulation.step
 
-    def press() -> None:
-        while signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            time.sleep(1e-3)
-        os.kill(os.getpid(), signal.SIGINT)
+    def press(simulation: Simulation) -> None:
+        if (simulation.setup.workers, simulation.done) == (workers, step):
+            Simulation.step = take_step
+            os.kill(os.getpid(), signal.SIGINT)
+        take_step(simulation)
 
-    threading.Thread(target=press, daemon=True).start()
+    Simulation.step = press
 
 
-def test_a_run_resumes_from_its_checkpoint(typed: Typed):
+def test_a_run_resumes_from_its_checkpoint(typed: Typed, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(Simulation, "step", Simulation.step)  # restored also if the test fails
     lists = ("--algorithms", "accumadam", "--workers", "4", "--compute", "exponential(0.05, 0.05)")
-    words = (*lists, "--steps", "100", "--record", "50", "--dim", "5", "--json", "a.json")
+    words = (*lists, "--steps", "10", "--record", "5", "--dim", "5", "--json", "a.json")
     assert typed(*words, "--output-dir", "whole")[0] == 0
     unbroken = result()["runs"][0]["points"]
 
-    interrupt_the_first_steps()
+    interrupt_once(workers=4, step=2)
     code, _, err = typed(*words, "--output-dir", "broken")
     assert code == 130 and "--resume" in err
     (checkpoint,) = Path("broken/runs").iterdir()
@@ -306,45 +308,27 @@ def test_a_run_resumes_from_its_checkpoint(typed: Typed):
     assert result()["runs"][0]["points"] == unbroken
 
 
-def test_ctrl_c_and_the_same_again(tmp_path: Path):
-    words = (
-        *(
-            PYTHON,
-            "-m",
-            "hf_decentral.cli",
-            "simulate",
-            "--algorithms",
-            "dpsgd",
-            "--workers",
-            "2,4,8",
-        ),
-        *("--workers", "2,4,8", "--steps", "200", "--record", "100", "--dim", "5"),
-        *("--json", "a.json", "--output-dir", "o", "--resume"),
-    )
-    process = subprocess.Popen(
-        words,
+def test_ctrl_c_and_the_same_again(typed: Typed, tmp_path: Path):
+    """A process of its own is interrupted in the second of three runs."""
+    words = (*SMALL, "--algorithms", "dpsgd", "--workers", "2,4,8", "--json", "a.json", "--output-dir", "o")
+    program = "from tests.cli.test_simulate import *; interrupt_once(workers=4, step=2); main()"
+    process = subprocess.run(
+        [PYTHON, "-c", program, "simulate", *words, "--resume"],
         cwd=tmp_path,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        capture_output=True,
         text=True,
-        start_new_session=True,
+        timeout=120,
     )
+    assert process.returncode == 130, process.stderr
+    assert "--resume" in process.stderr and "Traceback" not in process.stderr
     runs = tmp_path / "o" / "runs"
-    until = time.monotonic() + 120
-    while not list(runs.glob("*.json")) and process.poll() is None and time.monotonic() < until:
-        time.sleep(0.02)
-    process.send_signal(signal.SIGINT)
-    output = process.communicate(timeout=60)[1]
-    assert process.returncode == 130, output
-    assert "--resume" in output and "Traceback" not in output
     results = {path.name: path.stat().st_mtime_ns for path in runs.glob("*.json")}
-    assert 1 <= len(results) < 3
+    assert len(results) == 1
     assert not (tmp_path / "a.json").exists()
 
-    done = subprocess.run(
-        words, cwd=tmp_path, env={**os.environ, "COLUMNS": "200"}, capture_output=True, text=True, timeout=120
-    )
-    assert done.returncode == 0, done.stderr
+    code, _, err = typed(*words, "--resume")
+    assert code == 0, err
     outcome = json.loads((tmp_path / "a.json").read_text())["runs"]
     assert [run["workers"] for run in outcome] == [2, 4, 8]
     now = {path.name: path.stat().st_mtime_ns for path in runs.iterdir()}

@@ -27,8 +27,8 @@ def above(problem: Problem, loss: float) -> float:
 
 
 def test_pairs_reach_what_lock_step_reaches() -> None:
-    lock_step = simulate(quadratic(), "dpsgd", "ring", 6, steps=80)
-    pairs = simulate(quadratic(), "ad_psgd", "ring", 6, steps=80)
+    lock_step = simulate(quadratic(), "dpsgd", "ring", 6, steps=80, record=20)
+    pairs = simulate(quadratic(), "ad_psgd", "ring", 6, steps=80, record=20)
     assert pairs.points[0].loss == lock_step.points[0].loss
     start, end = (above(quadratic(), loss) for loss in (pairs.points[0].loss, pairs.loss))
     assert end < 0.1 * start
@@ -40,8 +40,8 @@ def test_pairs_reach_what_lock_step_reaches() -> None:
 def test_a_straggler_holds_nobody_up() -> None:
     """In lock step on a connected graph its pace becomes everybody's; in pairs only its own."""
     slow = Cluster("0.1", slow={2: 5.0})
-    lock_step = simulate(quadratic(), "dpsgd", "ring", 6, steps=40, cluster=slow)
-    pairs = simulate(quadratic(), "ad_psgd", "ring", 6, steps=40, cluster=slow)
+    lock_step = simulate(quadratic(), "dpsgd", "ring", 6, steps=40, record=40, cluster=slow)
+    pairs = simulate(quadratic(), "ad_psgd", "ring", 6, steps=40, record=40, cluster=slow)
     assert lock_step.points[-1].seconds == pytest.approx(40 * 0.5)
     seconds = pairs.points[-1].seconds
     assert seconds is not None
@@ -99,7 +99,7 @@ def test_who_joins_in_pairs_does_not_count_before() -> None:
 
 @pytest.mark.parametrize("algorithm", ["slowmo", "diloco", "streaming_diloco", "scalecom"])
 def test_a_global_mean_continues_among_survivors(algorithm: str) -> None:
-    run = simulate(quadratic(), algorithm, workers=4, steps=64, deaths={3: 20, 0: 40}, record=1, lr=0.05)
+    run = simulate(quadratic(), algorithm, workers=4, steps=64, deaths={3: 20, 0: 40}, record=16, lr=0.05)
     assert above(quadratic(), run.loss) < 0.5 * above(quadratic(), run.points[0].loss)
     if algorithm != "streaming_diloco":  # which never brings all parameters together at once
         assert run.consensus_distance < 1e-5  # step 64 has a round
@@ -156,5 +156,5 @@ def test_a_worker_with_numbers_that_are_not_finite_is_named() -> None:
     broken = inputs.masked_fill(some[:, None], float("nan"))
     bad = Problem("broken", problem.model, problem.loss, (broken, targets), problem.valid)
     with pytest.raises(DecentralizedError, match="worker"):
-        simulate(bad, "ad_psgd", "ring", 4, steps=200, batch=8)
-    assert simulate(bad, "ad_psgd", "ring", 4, steps=200, batch=8, nan="skip").skipped > 0
+        simulate(bad, "ad_psgd", "ring", 4, steps=20, batch=8)
+    assert simulate(bad, "ad_psgd", "ring", 4, steps=20, batch=8, nan="skip").skipped > 0

@@ -106,7 +106,9 @@ def test_skewed_shards_pull_the_workers_apart():
 
 @pytest.mark.parametrize("name", sorted(set(algorithms.names())))
 def test_every_algorithm_learns(name: str):
-    run = simulate(problems.build("logistic", 12, separation=4.0), name, "ring", 4, steps=40, batch=8)
+    steps = 40 if algorithms.build(name).period > 4 else 16  # several rounds, and more than one of the rarest
+    problem = problems.build("logistic", 12, separation=4.0, samples=800, valid=500)
+    run = simulate(problem, name, "ring", 4, steps=steps, record=steps, batch=8)
     assert run.loss < 0.97 * run.points[0].loss
     assert run.sent_bytes > 0
 

@@ -23,45 +23,48 @@ from hf_decentral.timing import Cluster
 STEPS = 14
 
 
-def stopped(path: Path, at: int, problem: Any, *names: Any, **settings: Any) -> Run:
-    """The run, stopped once by a Ctrl-C."""
+def stopped(path: Path, stops: list[int], problem: Any, *names: Any, **settings: Any) -> Run:
+    """The run, stopped by a Ctrl-C after each of the steps ``stops`` and resumed."""
+    taken: list[int] = []
 
     def interrupt(done: int) -> None:
-        if done == at:
+        taken.append(done)
+        if done in stops:
             os.kill(os.getpid(), signal.SIGINT)
 
-    with pytest.raises(KeyboardInterrupt):
-        simulate(problem, *names, **settings, save=path, progress=interrupt)
-    later: list[int] = []
-    run = simulate(problem, *names, **settings, save=path, progress=later.append)
-    assert later[0] == at + 1
+    for at in stops:
+        with pytest.raises(KeyboardInterrupt):
+            simulate(problem, *names, **settings, save=path, progress=interrupt)
+        assert taken[-1] == at
+    run = simulate(problem, *names, **settings, save=path, progress=taken.append)
+    assert taken == list(range(1, STEPS + 1))
     return run
 
 
-@pytest.mark.parametrize("at", [3, 7])
 @pytest.mark.parametrize("name", algorithms.names())
-def test_every_algorithm_resumes(name: str, at: int, tmp_path: Path):
+def test_every_algorithm_resumes(name: str, tmp_path: Path):
+    """From a step between two measurements, and from one that is measured."""
     settings: dict[str, Any] = {"steps": STEPS, "record": 7, "lr": 0.05}
-    problem = problems.build("logistic", 8, samples=400)
+    problem = problems.build("logistic", 8, samples=400, valid=50)
     whole = simulate(problem, name, "ring", 4, **settings)
-    assert stopped(tmp_path / "run", at, problem, name, "ring", 4, **settings).points == whole.points
+    assert stopped(tmp_path / "run", [3, 7], problem, name, "ring", 4, **settings).points == whole.points
 
 
 @pytest.mark.parametrize("averaging", ["plain", "int8", "top_k", "low_rank"])
 @pytest.mark.parametrize("order", ["atc", "cta", "awc"])
 def test_every_order_resumes_with_stateful_methods(order: str, averaging: str, tmp_path: Path):
     settings: dict[str, Any] = {"steps": STEPS, "record": 3, "order": order, "averaging": averaging}
-    problem = problems.build("logistic", 8, samples=400)
+    problem = problems.build("logistic", 8, samples=400, valid=50)
     names = "accumadamw", "one_peer_exponential", 4
     whole = simulate(problem, *names, **settings)
-    assert stopped(tmp_path / "run", 5, problem, *names, **settings).points == whole.points
+    assert stopped(tmp_path / "run", [5], problem, *names, **settings).points == whole.points
 
 
 def test_virtual_time_resumes(tmp_path: Path):
     settings: dict[str, Any] = {"steps": STEPS, "record": 3, "cluster": Cluster("gaussian(1, 0.3)")}
     problem = problems.build("quadratic", 8)
     whole = simulate(problem, "oldsgd", "ring", 4, **settings)
-    assert stopped(tmp_path / "run", 6, problem, "oldsgd", "ring", 4, **settings).points == whole.points
+    assert stopped(tmp_path / "run", [6], problem, "oldsgd", "ring", 4, **settings).points == whole.points
 
 
 def test_a_finished_run_is_loaded_without_steps(tmp_path: Path):
