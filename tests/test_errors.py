@@ -13,7 +13,7 @@ import pytest
 from hf_decentral import errors
 from hf_decentral.errors import DecentralizedError, PeerLost, SettingsError, no_traceback
 from tests.processes import run
-from tests.test_house import TREES, places
+from tests.test_house import PATHS, places
 
 CLASSES = {
     name: kind
@@ -34,7 +34,7 @@ def texts(node: ast.expr) -> Iterator[str]:
 
 def test_every_message_has_three_sentences() -> None:
     messages = [
-        (place, node) for place, node in places(TREES, ast.Call) if getattr(node.func, "id", "") in CLASSES
+        (place, node) for place, node in places(PATHS, ast.Call) if getattr(node.func, "id", "") in CLASSES
     ]
     assert len(messages) > 100
     for place, node in messages:

@@ -6,7 +6,10 @@ One test holds a rule for all modules, since a test for each would take longer t
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+import gc
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import Any
@@ -55,16 +58,31 @@ TEXTS = {
     for folder in (PACKAGE, ROOT / "scripts")
     for path in sorted(folder.rglob("*.py"))
 }
-TREES = {path: ast.parse(text, name(path)) for path, text in TEXTS.items()}
-INSIDE = {path: tree for path, tree in TREES.items() if path.is_relative_to(PACKAGE)}
+PATHS = list(TEXTS)
+INSIDE = [path for path in PATHS if path.is_relative_to(PACKAGE)]
 
 
-def places(trees: dict[Path, ast.Module], *kinds: type[ast.AST]) -> Iterator[tuple[str, Any]]:
+@cache
+def parse_sources() -> dict[Path, dict[type[ast.AST], list[Any]]]:
+    """Return each file's nodes by kind. Not done on import: every lane and some workers import this."""
+    gc.collect()
+    gc.disable()
+    try:
+        files: dict[Path, dict[type[ast.AST], list[Any]]] = {path: defaultdict(list) for path in PATHS}
+        for path, nodes in files.items():
+            for node in ast.walk(ast.parse(TEXTS[path], name(path))):
+                nodes[type(node)].append(node)
+        gc.freeze()  # or the nodes would slow down every later collection
+    finally:
+        gc.enable()
+    return files
+
+
+def places(paths: Iterable[Path], *kinds: type[ast.AST]) -> Iterator[tuple[str, Any]]:
     """Every node of these kinds, and where it stands."""
-    for path, tree in trees.items():
-        yield from (
-            (f"{name(path)}:{node.lineno}", node) for node in ast.walk(tree) if isinstance(node, kinds)
-        )
+    for path in paths:
+        file, nodes = name(path), parse_sources()[path]
+        yield from ((f"{file}:{node.lineno}", node) for kind in kinds for node in nodes[kind])
 
 
 def test_modules_are_short():
@@ -73,7 +91,7 @@ def test_modules_are_short():
 
 
 def test_functions_are_short():
-    functions = places(TREES, ast.FunctionDef, ast.AsyncFunctionDef)
+    functions = places(PATHS, ast.FunctionDef, ast.AsyncFunctionDef)
     assert not [
         f"{place} {node.name}" for place, node in functions if node.end_lineno - node.lineno >= FUNCTION_LINES
     ]
@@ -94,14 +112,14 @@ def test_constructors_take_few_arguments():
 
 
 def test_no_asserts_and_nothing_left_to_do():
-    assert not [place for place, _ in places(TREES, ast.Assert)]
+    assert not [place for place, _ in places(PATHS, ast.Assert)]
     marks = ("TODO", "FIXME", "XXX")
     assert not [f"{name(path)}: {mark}" for path, text in TEXTS.items() for mark in marks if mark in text]
 
 
-def imported(tree: ast.AST) -> Iterator[str]:
+def imported(path: Path) -> Iterator[str]:
     """Every module of this package that a module imports, wherever the import stands."""
-    for node in ast.walk(tree):
+    for _, node in places([path], ast.Import, ast.ImportFrom):
         if isinstance(node, ast.Import):
             yield from (item.name for item in node.names if item.name.startswith("hf_decentral"))
         elif isinstance(node, ast.ImportFrom) and (node.module or "").startswith("hf_decentral"):
@@ -111,12 +129,12 @@ def imported(tree: ast.AST) -> Iterator[str]:
 
 def test_imports_point_down():
     wrong = []
-    for path, tree in INSIDE.items():
+    for path in INSIDE:
         room = path.relative_to(PACKAGE).parts[0].removesuffix(".py")
         if room == "__init__" or room.startswith("_"):
             continue
         assert room in ROOMS, f"{name(path)} stands in no room"
-        for module in imported(tree):
+        for module in imported(path):
             other = module.split(".")[1]
             if other in ROOMS and ROOMS.index(other) > ROOMS.index(room):
                 wrong.append(f"{name(path)} imports {module}")
@@ -125,14 +143,13 @@ def test_imports_point_down():
 
 def test_no_module_needs_itself():
     """No circle of imports, also none that an import inside a function or for typing opens."""
-    trees = {
-        name(path).removesuffix(".py").removesuffix("/__init__").replace("/", "."): tree
-        for path, tree in INSIDE.items()
+    paths = {
+        name(path).removesuffix(".py").removesuffix("/__init__").replace("/", "."): path for path in INSIDE
     }
     needs = {
         # a name that is no module stands in one
-        module: {item if item in trees else item.rpartition(".")[0] for item in imported(tree)}
-        for module, tree in trees.items()
+        module: {item if item in paths else item.rpartition(".")[0] for item in imported(path)}
+        for module, path in paths.items()
     }
     TopologicalSorter(needs).prepare()  # its error names the circle
 
@@ -141,12 +158,12 @@ def test_no_collective_unpickles():
     """Values from other hosts go through transport/messages.py; only a script's own gather() pickles."""
     banned = {"all_gather_object", "gather_object", "Unpickler"}
     banned |= {f"{verb}_object_list" for verb in ("broadcast", "scatter", "send", "recv")}
-    found = [place for place, node in places(TREES, ast.alias) if node.name in banned]
-    found += [place for place, node in places(TREES, ast.ImportFrom) if node.module == "pickle"]
-    for place, node in places(TREES, ast.Attribute):
+    found = [place for place, node in places(PATHS, ast.alias) if node.name in banned]
+    found += [place for place, node in places(PATHS, ast.ImportFrom) if node.module == "pickle"]
+    for place, node in places(PATHS, ast.Attribute):
         if node.attr in banned or (getattr(node.value, "id", "") == "pickle" and "load" in node.attr):
             found.append(place)
-    found += [place for place, node in places(TREES, ast.Attribute) if is_plugins_gather(node)]
+    found += [place for place, node in places(PATHS, ast.Attribute) if is_plugins_gather(node)]
     assert [place.partition(":")[0] for place in found] == ["hf_decentral/plugin/objects.py"]
 
 
@@ -155,15 +172,14 @@ def is_plugins_gather(node: ast.Attribute) -> bool:
 
 
 def test_no_relative_imports():
-    assert not [place for place, node in places(TREES, ast.ImportFrom) if node.level]
+    assert not [place for place, node in places(PATHS, ast.ImportFrom) if node.level]
 
 
 def test_errors_say_what_to_do():
     """An error of the package has what was given, what was expected and what to do, in this order."""
-    errors = TREES[PACKAGE / "errors.py"]
-    classes = {node.name for node in errors.body if isinstance(node, ast.ClassDef)}
+    classes = {node.name for _, node in places([PACKAGE / "errors.py"], ast.ClassDef)}
     assert not [
         place
-        for place, node in places(TREES, ast.Call)
+        for place, node in places(PATHS, ast.Call)
         if getattr(node.func, "id", "") in classes and (len(node.args) < 3 or node.keywords)
     ]

@@ -3,7 +3,6 @@
 import ast
 import json
 import subprocess
-import sys
 from dataclasses import fields
 
 import pytest
@@ -11,7 +10,8 @@ import pytest
 from hf_decentral import DecentralizedTrainingArguments
 from hf_decentral.codecs.formats import FORMATS
 from hf_decentral.config.settings import NAMES, SettingsKwargs
-from tests.test_house import INSIDE, PACKAGE, ROOT, TEXTS, TREES, name, places
+from tests.test_house import INSIDE, PACKAGE, PATHS, ROOT, TEXTS, name, places
+from tests.warm import PYTHON
 
 LOADED_LINES = 16_000
 
@@ -31,7 +31,7 @@ def test_every_front_end_takes_every_setting():
 def test_a_setting_is_declared_twice_in_one_file():
     declared = [
         place.partition(":")[0]
-        for place, node in places(TREES, ast.AnnAssign)
+        for place, node in places(PATHS, ast.AnnAssign)
         if getattr(node.target, "id", "") == "write_cluster"
     ]
     assert declared == ["hf_decentral/config/settings.py"] * 2
@@ -48,12 +48,12 @@ def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
 
 
 def test_at_most_three_places_ask_whether_a_run_has_a_lighthouse():
-    trees = {
-        path: tree
-        for path, tree in INSIDE.items()
+    paths = [
+        path
+        for path in INSIDE
         if path.parent in (PACKAGE / "plugin", PACKAGE / "trainer") and path.name != "elastic.py"
-    }
-    asking = [place for place, node in places(trees, ast.If, ast.IfExp) if mentions_elastic(node.test)]
+    ]
+    asking = [place for place, node in places(paths, ast.If, ast.IfExp) if mentions_elastic(node.test)]
     assert 0 < len(asking) <= 3, asking
 
 
@@ -69,13 +69,16 @@ def test_one_module_parses_yaml():
 @pytest.mark.processes
 def test_importing_the_trainer_loads_neither_planner_nor_lighthouse():
     program = """
-import json, sys, hf_decentral.trainer
+import json, sys
+# The fork has imported the libraries, which take seconds, and the package, which must be imported again.
+for name in [name for name in sys.modules if name.partition(".")[0] == "hf_decentral"]:
+    del sys.modules[name]
+import hf_decentral.trainer
 print(json.dumps({n: m.__file__ for n, m in sys.modules.items() if n.startswith("hf_decentral.")}))
 """
-    loaded = json.loads(
-        subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout
-    )
+    loaded = json.loads(subprocess.run([PYTHON, "-c", program], capture_output=True, check=True).stdout)
     rooms = {module.split(".")[1] for module in loaded}
+    assert {"trainer", "engine", "errors"} <= rooms
     assert not rooms & {"timing", "elastic", "simulator", "bench", "text", "experiments", "launch", "cli"}
     lines = sum(len(TEXTS[ROOT / path].splitlines()) for path in loaded.values())
     assert lines <= LOADED_LINES

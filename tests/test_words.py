@@ -3,7 +3,7 @@
 import ast
 import re
 
-from tests.test_house import TREES, places
+from tests.test_house import PATHS, places
 
 # Each with the term to use instead.
 AVOIDED = {
@@ -22,10 +22,12 @@ NOT_A_VERB = re.compile(r"(The|An?|What|Whether|Which|How|Who|Where|As|One|Every
 
 
 def test_texts_use_the_fields_terms():
-    texts = [(place, n.value) for place, n in places(TREES, ast.Constant) if " " in str(n.value)]
+    texts = [(place, n.value) for place, n in places(PATHS, ast.Constant) if " " in str(n.value)]
+    anything = re.compile(rf"(?<![\w.`])({'|'.join(AVOIDED)})\b")  # one quick search before the ten
     assert not [
         f"{place}: write {better!r} for {found[0]!r}"
         for place, text in texts
+        if anything.search(str(text))
         for avoided, better in AVOIDED.items()
         if (found := re.search(rf"(?<![\w.`])({avoided})\b(?![`(]|: )", str(text)))
     ]
@@ -34,7 +36,7 @@ def test_texts_use_the_fields_terms():
 def test_docstrings_of_functions_start_with_a_verb():
     assert not [
         f"{place} {node.name}"
-        for place, node in places(TREES, ast.FunctionDef)
+        for place, node in places(PATHS, ast.FunctionDef)
         if NOT_A_VERB.match(ast.get_docstring(node) or "")
         and not any("property" in ast.unparse(decorator) for decorator in node.decorator_list)
     ]
