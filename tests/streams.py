@@ -12,17 +12,17 @@ from collections import Counter, defaultdict
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import cache, partial
+from operator import mul
 from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch.utils._python_dispatch import _disable_current_modes
-from torch.utils._pytree import tree_leaves
 
 from hf_decentral.engine import all_reduce
 from hf_decentral.transport import background, exchange
-from tests.operations import Operations, launches
+from tests.operations import Operations, launches, list_written
 
 COLLECTIVE_SECONDS = 0.02  # kernels take no time
 
@@ -98,10 +98,9 @@ class Gpu(Operations):
         for tensor in _with_data(result):
             self._block(tensor)
         if launches(operation):
-            schema = operation._schema
-            given = dict(zip((a.name for a in schema.arguments), args, strict=False)) | (kwargs or {})
-            written = [given.get(a.name) for a in schema.arguments if a.alias_info and a.alias_info.is_write]
-            self._book(self.current, given, written or result)
+            kwargs = kwargs or {}
+            written = [args[k] if k < len(args) else kwargs.get(name) for k, name in list_written(operation)]
+            self._book(self.current, [*args, *kwargs.values()], written or result)
         return result
 
     def _block(self, tensor):
@@ -124,10 +123,8 @@ class Gpu(Operations):
         place = _place()
         for writes, tensors in ((False, read), (True, written)):
             for tensor in _with_data(tensors):
-                last = sum(
-                    (size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True)
-                )
-                low, high = tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.itemsize
+                steps, low = tensor.stride(), tensor.data_ptr()
+                high = low + (sum(map(mul, tensor.shape, steps)) - sum(steps) + 1) * tensor.itemsize
                 accesses = self._block(tensor).accesses
                 for (other, start, end, wrote), (tick, before) in accesses.items():
                     if (writes or wrote) and start < high and low < end and stream.clock[other] < tick:
@@ -182,7 +179,11 @@ class Gpu(Operations):
 
 
 def _with_data(tree):
-    return [leaf for leaf in tree_leaves(tree) if torch.is_tensor(leaf) and leaf.numel() and not leaf.is_meta]
+    if isinstance(tree, torch.Tensor):
+        return [tree] if not tree.is_meta and tree.numel() else []
+    if isinstance(tree, list | tuple):
+        return [leaf for branch in tree for leaf in _with_data(branch)]
+    return []
 
 
 @contextmanager

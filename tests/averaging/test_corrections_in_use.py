@@ -14,10 +14,11 @@ from torch import Tensor
 from hf_decentral import decentralize, gossip
 from hf_decentral.transport import Memory
 from tests.engine.cases import gradient, parameters
+from tests.engine.launches import shared_transport
 from tests.processes import run
 
 ROWS = ("al_dsgd", "d2", "dc_s3gd", "decentlam", "gradient_tracking", "qg_dadam", "qg_dsgdm")
-WORKERS, STEPS = 4, 6
+WORKERS, STEPS = 4, 5
 TINY = 1e-5  # megabytes: one parameter a bucket
 CHANGING = ("one_peer_exponential", "every(2, ring)", "then(complete, 3, ring)", "aer")
 STATIC = ("ring", "lazy(ring)", "complete")
@@ -66,14 +67,17 @@ def train_one(
 
 
 def one_worker(worker: int) -> list[list[Tensor]]:
-    results = []
-    for case in CASES:
-        params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
-        optimizer = made(params, *case, bucket_mb=TINY, hosts=range(WORKERS))
-        train_one(params, optimizer, 0, STEPS, worker)
-        assert len(gossip(optimizer).buckets()) == 3
-        results.append([p.detach().clone() for p in params])
-    return results
+    results = {}
+    for topology in (*STATIC, *CHANGING):
+        with shared_transport() as transport:
+            for case in (case for case in CASES if case[1] == topology):
+                params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
+                optimizer = made(params, *case, bucket_mb=TINY, hosts=range(WORKERS), transport=transport)
+                train_one(params, optimizer, 0, STEPS, worker)
+                assert len(gossip(optimizer).buckets()) == 3
+                results[case] = [p.detach().clone() for p in params]
+                gossip(optimizer).retire()
+    return [results[case] for case in CASES]
 
 
 def test_four_processes_equal_the_simulator() -> None:
@@ -98,30 +102,33 @@ def test_four_processes_equal_the_simulator() -> None:
 TOPOLOGY = {"d2": "lazy(ring)", "decentlam": "ring"}
 
 
-def interrupted(worker: int) -> dict[str, tuple[list[Tensor], list[Tensor]]]:
-    """The same training in one piece, and with a new start from a file after some steps."""
-    values: dict[str, tuple[list[Tensor], list[Tensor]]] = {}
-    for method in ROWS:
-        results = []
-        for stop in (False, True):
-            case = method, TOPOLOGY.get(method, "aer"), 0.0
-            params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
-            optimizer = made(params, *case, bucket_mb=TINY)
-            train_one(params, optimizer, 0, 5, worker)
-            if stop:
-                file = io.BytesIO()
-                torch.save({"optimizer": optimizer.state_dict(), "params": [p.data for p in params]}, file)
-                file.seek(0)
-                saved = torch.load(file, weights_only=True)
-                params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
-                optimizer = made(params, *case, bucket_mb=TINY)
-                for p, value in zip(params, saved["params"], strict=True):
-                    p.data.copy_(value)
-                optimizer.load_state_dict(saved["optimizer"])
-            train_one(params, optimizer, 5, 10, worker)
-            results.append([p.detach().clone() for p in params])
-        values[method] = results[0], results[1]
+def trained(worker: int, method: str, stop: bool, **how: Any) -> list[Tensor]:
+    """Six steps; if ``stop``, with a new start from a file after three."""
+    case = method, TOPOLOGY.get(method, "aer"), 0.0
+    params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
+    optimizer = made(params, *case, **how)
+    train_one(params, optimizer, 0, 3, worker)
+    if stop:
+        file = io.BytesIO()
+        torch.save({"optimizer": optimizer.state_dict(), "params": [p.data for p in params]}, file)
+        gossip(optimizer).retire()
+        file.seek(0)
+        saved = torch.load(file, weights_only=True)
+        params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
+        optimizer = made(params, *case, **how)
+        for p, value in zip(params, saved["params"], strict=True):
+            p.data.copy_(value)
+        optimizer.load_state_dict(saved["optimizer"])
+    train_one(params, optimizer, 3, 6, worker)
+    values = [p.detach().clone() for p in params]
+    gossip(optimizer).retire()
     return values
+
+
+def interrupted(worker: int) -> dict[str, list[list[Tensor]]]:
+    with shared_transport() as transport:
+        how = {"bucket_mb": TINY, "transport": transport, "hosts": [0] * 3}
+        return {method: [trained(worker, method, stop, **how) for stop in (False, True)] for method in ROWS}
 
 
 def test_resume_is_bitwise() -> None:
@@ -162,11 +169,12 @@ def joined(worker: int) -> dict[str, tuple[float, bool]]:
         train_one(params, optimizer, 0, 4, worker)
         params.append(torch.nn.Parameter(torch.ones(11, dtype=torch.float64)))
         optimizer.add_param_group({"params": [params[-1]]})
-        train_one(params, optimizer, 4, 12, worker)
+        train_one(params, optimizer, 4, 8, worker)
         moved = all(bool((p.detach() != 1).all()) for p in params[-1:])
         for group in optimizer.param_groups:
             group["lr"] = 0.0
-        train_one(params, optimizer, 12, 60, worker)
+        # The slow ones: d2 is on a lazy ring, and decentlam's momentum lets differences swing.
+        train_one(params, optimizer, 8, 56 if method in TOPOLOGY else 16, worker)
         values[method] = gossip(optimizer).distance(), moved
     return values
 

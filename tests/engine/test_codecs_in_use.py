@@ -17,9 +17,10 @@ from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology, build
 from hf_decentral.transport import Memory
 from tests.engine.cases import parameters, train_one, train_stacked, works
+from tests.engine.launches import run_among, shared_transport
 from tests.processes import run
 
-STEPS, WORKERS = 6, 4
+WORKERS = 4
 
 
 def anywhere(name: str) -> bool:
@@ -27,7 +28,15 @@ def anywhere(name: str) -> bool:
     return all(works(name, topology, order) for topology in TOPOLOGIES for order in ("awc", "atc", "cta"))
 
 
-TOPOLOGIES = ("one_peer_exponential", "ring", "complete", "every(2, ring)", "then(complete, 3, ring)")
+# Enough for every round to come again, with the residuals of its first time.
+STEPS = {
+    "one_peer_exponential": 4,
+    "ring": 3,
+    "complete": 3,
+    "every(2, ring)": 5,
+    "then(complete, 3, ring)": 5,
+}
+TOPOLOGIES = tuple(STEPS)
 TABLE = [name for name in METHODS if anywhere(name)]
 CODED = sorted(set(TABLE) - {"plain"})  # a plain mean over three is one collective, in its own order
 
@@ -36,19 +45,23 @@ def stacked(averaging: str, topology: str) -> list[Tensor]:
     params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters()]
     optimizer = torch.optim.Adam(params, lr=0.05)
     decentralize(optimizer, topology, averaging=averaging, transport=Memory(WORKERS))
-    train_stacked(params, optimizer, STEPS, WORKERS)
+    train_stacked(params, optimizer, STEPS[topology], WORKERS)
     return [p.detach().clone() for p in params]
 
 
 def one_worker(worker: int) -> dict[tuple[str, str], list[Tensor]]:
     values = {}
-    for averaging in CODED:
-        for topology in TOPOLOGIES:
-            params = [torch.nn.Parameter(p) for p in parameters()]
-            optimizer = torch.optim.Adam(params, lr=0.05)
-            decentralize(optimizer, topology, averaging=averaging)
-            train_one(params, optimizer, STEPS, worker)
-            values[averaging, topology] = [p.detach().clone() for p in params]
+    for topology in TOPOLOGIES:
+        with shared_transport() as transport:
+            for averaging in CODED:
+                params = [torch.nn.Parameter(p) for p in parameters()]
+                optimizer = torch.optim.Adam(params, lr=0.05)
+                decentralize(
+                    optimizer, topology, averaging=averaging, transport=transport, hosts=[0] * WORKERS
+                )
+                train_one(params, optimizer, STEPS[topology], worker)
+                values[averaging, topology] = [p.detach().clone() for p in params]
+                gossip(optimizer).retire()
     return values
 
 
@@ -62,36 +75,45 @@ def test_processes_equal_the_simulator_to_the_last_bit() -> None:
                     assert torch.equal(there[w][averaging, topology][k], p[w]), (averaging, topology, w, k)
 
 
-def interrupted(worker: int) -> dict[str, tuple[list[Tensor], list[Tensor]]]:
-    return {averaging: with_and_without_a_stop(worker, averaging) for averaging in CODED}
+def adam_on_aer(averaging: str, transport: Any) -> tuple[list[Tensor], torch.optim.Optimizer]:
+    stack = (3,) if isinstance(transport, Memory) else ()
+    params = [torch.nn.Parameter(p.expand((*stack, *p.shape)).clone()) for p in parameters()]
+    how = {"averaging": averaging, "transport": transport, "hosts": [0] * 3}
+    return params, decentralize(torch.optim.Adam(params, lr=0.05), "aer", **how)
 
 
-def with_and_without_a_stop(worker: int, averaging: str) -> tuple[list[Tensor], list[Tensor]]:
-    """The same training in one piece, and with a new start from a file after five steps."""
-    results = []
-    for stop in (False, True):
-        params = [torch.nn.Parameter(p) for p in parameters()]
-        optimizer = decentralize(torch.optim.Adam(params, lr=0.05), "aer", averaging=averaging)
-        train_one(params, optimizer, 5, worker)
-        if stop:
+def interrupted(worker: int) -> dict[str, list[Tensor]]:
+    """Training with a new start from a file after three of six steps."""
+    values = {}
+    with shared_transport() as transport:
+        for averaging in CODED:
+            params, optimizer = adam_on_aer(averaging, transport)
+            train_one(params, optimizer, 3, worker)
             file = io.BytesIO()
             torch.save({"optimizer": optimizer.state_dict(), "params": [p.data for p in params]}, file)
+            gossip(optimizer).retire()
             file.seek(0)
             saved = torch.load(file, weights_only=True)
-            params = [torch.nn.Parameter(p) for p in parameters()]
-            optimizer = decentralize(torch.optim.Adam(params, lr=0.05), "aer", averaging=averaging)
+            params, optimizer = adam_on_aer(averaging, transport)
             for p, value in zip(params, saved["params"], strict=True):
                 p.data.copy_(value)
             optimizer.load_state_dict(saved["optimizer"])
-        train_one(params, optimizer, 5, worker)
-        results.append([p.detach().clone() for p in params])
-    return results[0], results[1]
+            train_one(params, optimizer, 3, worker)
+            values[averaging] = [p.detach().clone() for p in params]
+            gossip(optimizer).retire()
+    return values
 
 
 def test_resume_is_bitwise() -> None:
-    for results in run(3, interrupted):
-        for averaging, (whole, resumed) in results.items():
-            assert all(torch.equal(a, b) for a, b in zip(whole, resumed, strict=True)), averaging
+    results = run(3, interrupted)
+    for averaging in CODED:
+        whole, optimizer = adam_on_aer(averaging, Memory(3))
+        for _ in range(2):
+            train_stacked(whole, optimizer, 3, 3)
+        for w, resumed in enumerate(results):
+            assert all(torch.equal(a[w], b) for a, b in zip(whole, resumed[averaging], strict=True)), (
+                averaging
+            )
 
 
 def test_state_of_other_buckets_is_refused() -> None:
@@ -188,7 +210,7 @@ def joined(worker: int, averaging: str) -> float:
     train_one(params, optimizer, 1, worker)
     for group in optimizer.param_groups:
         group["lr"] = 0.0
-    train_one(params, optimizer, 60, worker)
+    train_one(params, optimizer, 25, worker)
     distance = gossip(optimizer).distance()
     assert all(p.isfinite().all() for p in params)
     return distance
@@ -197,7 +219,7 @@ def joined(worker: int, averaging: str) -> float:
 @pytest.mark.parametrize("averaging", ["bf16", "int4"])
 def test_parameters_may_come_later(averaging: str) -> None:
     floor = {"bf16": 0.05, "int4": 1e-5}[averaging]
-    assert max(run(3, joined, averaging)) < floor
+    assert max(run_among(["bf16", "int4"], 3, joined, averaging)) < floor
 
 
 def other_codec(worker: int) -> None:

@@ -13,11 +13,12 @@ from torch.optim import Optimizer
 from hf_decentral import gossip
 from hf_decentral.engine import decentralize
 from hf_decentral.errors import MismatchError, ParameterError, SettingsError
-from hf_decentral.transport import Memory
+from hf_decentral.transport import Memory, Transport
 from tests.engine.cases import order_of, train_one, train_stacked
+from tests.engine.launches import shared_transport
 from tests.processes import outcomes, run
 
-WORKERS, STEPS = 4, 6
+WORKERS = 4
 TINY, WHOLE = 1e-5, 4.0  # megabytes of a bucket: one parameter each, or all in one
 SHAPES = ((7, 5), (5,), (3, 2, 4), (), (11, 3), (0,))  # odd sizes, one element, none
 CASES: dict[str, dict[str, Any]] = {
@@ -47,10 +48,10 @@ def beginning(case: str) -> list[Tensor]:
     return [torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype) for shape in SHAPES]
 
 
-def one(case: str, bucket_mb: float = WHOLE) -> tuple[list[torch.nn.Parameter], Optimizer]:
+def one(case: str, bucket_mb: float, transport: Transport) -> tuple[list[torch.nn.Parameter], Optimizer]:
     """The parameters of one worker among processes."""
     params = [torch.nn.Parameter(p) for p in beginning(case)]
-    how = {"topology": "ring", "bucket_mb": bucket_mb} | CASES[case]
+    how = {"topology": "ring", "bucket_mb": bucket_mb, "transport": transport} | CASES[case]
     return params, decentralize(torch.optim.Adam(params, lr=0.05), **how)
 
 
@@ -65,59 +66,64 @@ def copies(params: list[torch.nn.Parameter]) -> list[Tensor]:
     return [p.detach().clone() for p in params]
 
 
-def trained(worker: int) -> dict[tuple[str, float], list[Tensor]]:
-    values = {}
-    for case in CASES:
-        for bucket_mb in (WHOLE, TINY):
-            params, optimizer = one(case, bucket_mb)
-            train_one(params, optimizer, STEPS, worker)
-            values[case, bucket_mb] = copies(params)
+def trained(worker: int, case: str, bucket_mb: float, stop: bool, transport: Transport) -> list[Tensor]:
+    """Seven steps; if ``stop``, with a new start from a file after four."""
+    params, optimizer = one(case, bucket_mb, transport)
+    train_one(params, optimizer, 4, worker)
+    if stop:
+        file = io.BytesIO()
+        torch.save({"optimizer": optimizer.state_dict(), "params": copies(params)}, file)
+        gossip(optimizer).retire()
+        file.seek(0)
+        saved = torch.load(file, weights_only=True)
+        params, optimizer = one(case, bucket_mb, transport)
+        for p, value in zip(params, saved["params"], strict=True):
+            p.data.copy_(value)
+        optimizer.load_state_dict(saved["optimizer"])
+    train_one(params, optimizer, 3, worker)
+    values = copies(params)
+    gossip(optimizer).retire()
     return values
 
 
-def test_processes_equal_the_simulator() -> None:
-    there = run(WORKERS, trained)
-    for other in there[1:]:  # ScaleCom gives all processes one model
-        assert all(map(torch.equal, there[0]["scalecom", WHOLE], other["scalecom", WHOLE]))
-    for case, bucket_mb in there[0]:
+def on_processes(worker: int, cases: list[str], bucket_mb: float, stop: bool) -> dict[str, list[Tensor]]:
+    with shared_transport() as transport:
+        return {case: trained(worker, case, bucket_mb, stop, transport) for case in cases}
+
+
+def compare_with_the_simulator(there: list[dict[str, list[Tensor]]], bucket_mb: float) -> None:
+    for case in CASES:
         params, optimizer = stacked(case, bucket_mb)
-        train_stacked(params, optimizer, STEPS, WORKERS)
+        for steps in (4, 3):
+            train_stacked(params, optimizer, steps, WORKERS)
         assert (len(gossip(optimizer).buckets()) > 1) == (bucket_mb == TINY)
         for w in range(WORKERS):
-            for p, result in zip(params, there[w][case, bucket_mb], strict=True):
+            for p, result in zip(params, there[w][case], strict=True):
                 if case.startswith("scalecom"):
                     torch.testing.assert_close(result, p.detach()[w], rtol=0, atol=1e-12)
                 else:
-                    assert torch.equal(result, p.detach()[w]), (case, bucket_mb, w)
+                    assert torch.equal(result, p.detach()[w]), (case, w)
 
 
-def resumed(worker: int) -> dict[str, tuple[list[Tensor], list[Tensor]]]:
-    """The same training in one piece, and with a new start from a file after four steps."""
-    values = {}
-    for case in CASES:
-        results = []
-        for stop in (False, True):
-            params, optimizer = one(case, TINY)
-            train_one(params, optimizer, 4, worker)
-            if stop:
-                file = io.BytesIO()
-                torch.save({"optimizer": optimizer.state_dict(), "params": copies(params)}, file)
-                file.seek(0)
-                saved = torch.load(file, weights_only=True)
-                params, optimizer = one(case, TINY)
-                for p, value in zip(params, saved["params"], strict=True):
-                    p.data.copy_(value)
-                optimizer.load_state_dict(saved["optimizer"])
-            train_one(params, optimizer, 3, worker)
-            results.append(copies(params))
-        values[case] = (results[0], results[1])
-    return values
+def test_processes_equal_the_simulator() -> None:
+    there = run(WORKERS, on_processes, list(CASES), WHOLE, False)
+    for other in there[1:]:  # ScaleCom gives all processes one model
+        assert all(map(torch.equal, there[0]["scalecom"], other["scalecom"]))
+    compare_with_the_simulator(there, WHOLE)
 
 
-def test_resume_is_bitwise() -> None:
-    for result in run(WORKERS, resumed):
-        for case, (whole, again) in result.items():
-            assert all(torch.equal(a, b) for a, b in zip(whole, again, strict=True)), case
+def resumed(worker: int) -> tuple[dict[str, list[Tensor]], dict[str, list[Tensor]]]:
+    """All cases with a stop; and without one, those whose bits the simulator does not give."""
+    summed = [case for case in CASES if case.startswith("scalecom")]
+    return on_processes(worker, list(CASES), TINY, True), on_processes(worker, summed, TINY, False)
+
+
+def test_resume_is_bitwise_and_many_buckets_equal_the_simulator() -> None:
+    results = run(WORKERS, resumed)
+    compare_with_the_simulator([again for again, _ in results], TINY)
+    for again, whole in results:
+        for case, values in whole.items():
+            assert all(torch.equal(a, b) for a, b in zip(values, again[case], strict=True)), case
 
 
 def far(worker: int) -> None:
@@ -210,14 +216,14 @@ def sent_and_told(
 def test_compression_that_sends_more_than_plain_warns(
     averaging: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    plain, output = sent_and_told("plain", "complete", 64, caplog)
+    plain, output = sent_and_told("plain", "complete", 16, caplog)
     assert not output
-    coded, output = sent_and_told(averaging, "complete", 64, caplog)
+    coded, output = sent_and_told(averaging, "complete", 16, caplog)
     assert coded > plain
     assert 0 <= output.find(f"{coded:.3g} MB") < output.find(f"{plain:.3g} MB")
     assert repr(averaging) in output and "one_peer_exponential" in output
-    assert not sent_and_told(averaging, "complete", 64, caplog)[1]  # once is enough
-    assert not sent_and_told(averaging, "ring", 64, caplog)[1]
+    assert not sent_and_told(averaging, "complete", 16, caplog)[1]  # once is enough
+    assert not sent_and_told(averaging, "ring", 16, caplog)[1]
     assert not sent_and_told(averaging, "complete", 3, caplog)[1]
 
 

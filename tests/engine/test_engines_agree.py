@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from itertools import cycle, product
+from itertools import cycle, groupby, product
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from hf_decentral.engine import decentralize
+from hf_decentral.engine import decentralize, gossip
 from hf_decentral.topology import TABLE, Topology
 from hf_decentral.topology import build as build_topology
 from hf_decentral.transport import Memory
 from tests.engine.cases import OPTIMIZERS, pairs, parameters, train_one, train_stacked
+from tests.engine.launches import shared_transport
 from tests.processes import run
 
 STEPS, WORKERS = 8, 4
@@ -31,13 +32,15 @@ def build(name: str) -> Topology:
 
 def one_worker(worker: int) -> list[list[Tensor]]:
     results = []
-    for topology, order, name in CASES:
-        params = [torch.nn.Parameter(p) for p in parameters()]
-        optimizer = decentralize(
-            OPTIMIZERS[name](params), build(topology), order=order, model=torch.nn.Module()
-        )
-        train_one(params, optimizer, STEPS, worker)
-        results.append([p.detach().clone() for p in params])
+    for topology, cases in groupby(CASES, key=lambda case: case[0]):
+        with shared_transport() as transport:
+            how = {"model": torch.nn.Module(), "transport": transport, "hosts": [0] * WORKERS}
+            for _, order, name in cases:
+                params = [torch.nn.Parameter(p) for p in parameters()]
+                optimizer = decentralize(OPTIMIZERS[name](params), build(topology), order=order, **how)
+                train_one(params, optimizer, STEPS, worker)
+                results.append([p.detach().clone() for p in params])
+                gossip(optimizer).retire()
     return results
 
 

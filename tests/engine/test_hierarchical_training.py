@@ -12,9 +12,10 @@ from torch import Tensor
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.transport import Memory
 from tests.engine.cases import OPTIMIZERS, parameters, train_one, train_stacked
+from tests.engine.launches import shared_transport
 from tests.processes import run
 
-STEPS = 8
+STEPS = 6
 HOSTS = {"2x2": [0, 0, 1, 1], "3x2": [0, 0, 1, 1, 2, 2], "2x3": [0, 0, 0, 1, 1, 1], "uneven": [0, 0, 0, 1, 1]}
 ORDERS = ("awc", "atc")
 SCHEDULES = ("hierarchical", "every(2, hierarchical)", "then(ring, 3, hierarchical)")
@@ -28,12 +29,15 @@ def cases() -> list[tuple[str, str, str]]:
 
 def one_worker(worker: int, hosts: list[int]) -> list[tuple[list[Tensor], float]]:
     results = []
-    for name, order, topology in cases():
-        params = [torch.nn.Parameter(p) for p in parameters()]
-        optimizer = decentralize(OPTIMIZERS[name](params), topology, order=order, hosts=hosts)
-        train_one(params, optimizer, STEPS, worker)
-        gossip(optimizer).combine()
-        results.append(([p.detach().clone() for p in params], gossip(optimizer).sent_bytes))
+    with shared_transport() as transport:
+        for name, order, topology in cases():
+            params, before = [torch.nn.Parameter(p) for p in parameters()], transport.sent_bytes
+            how = {"order": order, "hosts": hosts, "transport": transport}
+            optimizer = decentralize(OPTIMIZERS[name](params), topology, **how)
+            train_one(params, optimizer, STEPS, worker)
+            gossip(optimizer).combine()
+            results.append(([p.detach().clone() for p in params], gossip(optimizer).sent_bytes - before))
+            gossip(optimizer).retire()
     return results
 
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.distributed.tensor import DTensor, Shard, distribute_tensor
+from torch.distributed.tensor import DTensor, Shard
 from torch.optim import SGD
 
 from hf_decentral import averaging, decentralize, gossip
@@ -45,11 +46,13 @@ def cases() -> Iterator[dict[str, Any]]:
     yield {"topology": "ring", "order": "atc", "replanned": ("complete", "slowmo")}
 
 
+@cache
 def start() -> list[Tensor]:
     generator = torch.Generator().manual_seed(0)
     return [torch.randn(shape, generator=generator, dtype=torch.float64) for shape in SHAPES]
 
 
+@cache
 def noise(worker: int, step: int, k: int) -> Tensor:
     generator = torch.Generator().manual_seed(1000 * worker + 10 * step + k)
     return torch.randn(SHAPES[k], generator=generator, dtype=torch.float64)
@@ -62,7 +65,7 @@ def train(
     how: dict[str, Any],
     **wire: Any,
 ) -> tuple[Tensor, float]:
-    """The parameters of the workers here, ``[W, P]``, and the consensus distance."""
+    """The parameters or shards of the workers here, ``[W, P]``, and the consensus distance."""
     how = {**how}
     replanned = how.pop("replanned", ())
     model = nn.ParameterList(params) if isinstance(params[0], DTensor) else None
@@ -71,27 +74,30 @@ def train(
         if step == 1 and replanned:
             replan(optimizer, *replanned, hosts=HOSTS)
         for k, p in enumerate(params):
-            p.grad = gradient(p.detach(), step, k)
+            with torch.no_grad():
+                p.grad = gradient(p, step, k)
         gossip(optimizer).loss = loss
         optimizer.step()
     distance = gossip(optimizer).distance()
-    whole = [p.full_tensor()[None] if isinstance(p, DTensor) else p for p in params]
-    return torch.cat([x.detach().flatten(1) for x in whole], 1), distance
+    gossip(optimizer).retire()
+    own = [p.to_local()[None] if isinstance(p, DTensor) else p for p in params]
+    return torch.cat([x.detach().flatten(1) for x in own], 1), distance
 
 
 def sharded(rank: int, mesh: DeviceMesh, how: dict[str, Any], wire: Processes) -> tuple[Tensor, float]:
     """One process of a worker."""
     worker, part = divmod(rank, DEVICES)
 
-    def shard(x: Tensor) -> DTensor:
-        return distribute_tensor(x, mesh, [Shard(0)], src_data_rank=None)
+    def wrap(shard: Tensor, whole: Tensor) -> DTensor:
+        return DTensor.from_local(shard, mesh, [Shard(0)], shape=whole.shape, stride=whole.stride())
 
-    def gradient(x: Tensor, step: int, k: int) -> Tensor:
-        return (x - math.sin(worker)) * 0.5 + shard(noise(worker, step, k))
+    def gradient(x: DTensor, step: int, k: int) -> Tensor:
+        return wrap((x.to_local() - math.sin(worker)) * 0.5 + shard_of(noise(worker, step, k), part), x)
 
     # Taken alone, either process would name other leaders.
     loss = torch.tensor([worker + 10.0 * (-1) ** (worker + part)])
-    return train([nn.Parameter(shard(x)) for x in start()], loss, gradient, how, transport=wire)
+    params = [nn.Parameter(wrap(shard_of(x, part).clone(), x)) for x in start()]
+    return train(params, loss, gradient, how, transport=wire)
 
 
 def stacked(how: dict[str, Any], part: int | None = None) -> tuple[Tensor, float]:
@@ -110,35 +116,38 @@ def shard_of(x: Tensor, part: int | None) -> Tensor:
     return x if part is None else x.tensor_split(DEVICES)[part]
 
 
+def join(parts: Iterable[Tensor]) -> Tensor:
+    """Put the columns of a model's parts in the order of the whole model."""
+    owners = [torch.full((shard_of(x, part).numel(),), part) for x in start() for part in range(DEVICES)]
+    return torch.cat(list(parts), 1)[:, torch.cat(owners).argsort(stable=True).argsort()]
+
+
 def part_by_part(how: dict[str, Any]) -> tuple[Tensor, float]:
     """The same as ``stacked``, with each part trained as a model of its own."""
-    owners = [torch.full((shard_of(x, part).numel(),), part) for x in start() for part in range(DEVICES)]
     parts, distances = zip(*(stacked(how, part) for part in range(DEVICES)), strict=True)
-    return torch.cat(parts, 1)[:, torch.cat(owners).argsort(stable=True).argsort()], math.hypot(*distances)
+    return join(parts), math.hypot(*distances)
 
 
-def results(rank: int) -> list[dict[str, Any]]:
-    """What each case ends with: the worker's parameters ``[P]``, the mean of all, and the distance."""
+def results(rank: int, cases: list[dict[str, Any]]) -> list[tuple[Tensor, float]]:
+    """What each case ends with: this process's shards ``[1, P]``, and the distance."""
     both = init_device_mesh("cpu", (WORKERS, DEVICES), mesh_dim_names=("replicate", "shard"))
-    wire, ends = Processes(60, both["replicate"]), []
-    for how in cases():
-        own, distance = sharded(rank, both["shard"], how, wire)
-        ends.append({"own": own[0], "mean": wire.average_(own.clone())[0], "distance": distance})
-    return ends
+    wire, mesh = Processes(60, both["replicate"]), both["shard"]
+    return [sharded(rank, mesh, how, wire) for how in cases]
 
 
 def test_workers_of_two_processes_average_as_whole_ones_do():
-    processes = run(WORKERS * DEVICES, results, timeout=240)
+    processes = run(WORKERS * DEVICES, results, list(cases()), timeout=240)
 
     def check(how: dict[str, Any]) -> None:
         method = how.get("averaging", "plain")
         close = {"rtol": 0, "atol": 1e-6 if method in ("bf16", "fp16") else 1e-12}
         expected, distance = part_by_part(how) if method in BY_PLACE else stacked(how)
-        for rank, result in enumerate(next(ends)):
-            torch.testing.assert_close(result["mean"], expected.mean(0), **close)
-            if method not in CODED:
-                torch.testing.assert_close(result["own"], expected[rank // DEVICES], **close)
-                assert result["distance"] == pytest.approx(distance, rel=1e-6, abs=1e-7)
+        shards, distances = zip(*next(ends), strict=True)
+        own = join(torch.cat(shards[part::DEVICES]) for part in range(DEVICES))
+        torch.testing.assert_close(own.mean(0), expected.mean(0), **close)
+        if method not in CODED:
+            torch.testing.assert_close(own, expected, **close)
+            assert distances == pytest.approx([distance] * len(distances), rel=1e-6, abs=1e-7)
 
     ends = zip(*processes, strict=True)
     each(cases(), check)

@@ -105,7 +105,7 @@ def test_names_are_those_of_the_users_model() -> None:
     """torch.compile puts a word in front of them, and tied weights have two."""
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model[1].weight = model[0].weight
-    compiled = torch.compile(model)
+    compiled = torch.compile(model, backend="eager")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     decentralize(optimizer, "ring", model=compiled, averaging="plain; 1.weight: own", transport=Memory(1))
     trained = {id(p) for p in gossip(optimizer).optimizer.param_groups[0]["params"]}

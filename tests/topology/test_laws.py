@@ -10,7 +10,6 @@ import torch
 from hf_decentral.errors import TopologyError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import TABLE, Hosts, Topology, build, spectrum
-from hf_decentral.topology.spectrum import spectral_radius
 from hf_decentral.topology.traffic import count_model_copies_sent
 from tests.cases import each
 
@@ -40,16 +39,20 @@ def periods(name: str, workers: int) -> set[tuple[Round, ...]]:
     return {some(build(name, workers, hosts)) for hosts in layouts(workers)}
 
 
+@cache
+def matrices(period: tuple[Round, ...]) -> torch.Tensor:
+    return torch.stack([round.matrix() for round in period])
+
+
 @pytest.mark.parametrize("name", TABLE)
 def test_weights_are_doubly_stochastic_and_rows_sorted(name: str) -> None:
     def check(workers: int) -> None:
         for period in periods(name, workers):
+            m = matrices(period)
+            assert (m.sum(1) - 1).abs().max() <= 1e-12
+            assert (m.sum(2) - 1).abs().max() <= 1e-12
+            assert (m >= 0).all()
             for round in set(period):
-                m = round.matrix()
-                ones = torch.ones(workers, dtype=torch.float64)
-                assert torch.allclose(m.sum(0), ones, atol=1e-12, rtol=0)
-                assert torch.allclose(m.sum(1), ones, atol=1e-12, rtol=0)
-                assert (m >= 0).all()
                 assert all([j for j, _ in row] == sorted({j for j, _ in row}) for row in round.rows)
                 assert max(count_model_copies_sent(round)) <= 2 * workers
 
@@ -61,9 +64,11 @@ def test_differences_shrink_over_a_period(name: str) -> None:
     def check(workers: int) -> None:
         for period in periods(name, workers):
             product = torch.eye(workers, dtype=torch.float64)
-            for round in period:
-                product = round.matrix() @ product
-            assert spectral_radius(product - 1.0 / workers) < 1 - 1e-6
+            for matrix in matrices(period):
+                product = matrix @ product
+            # The n-th root of the norm of the n-th power is at least the spectral radius.
+            power = torch.linalg.matrix_power(product - 1.0 / workers, 2**14)
+            assert power.norm() < (1 - 1e-6) ** 2**14
 
     each(served(name), check)
 

@@ -105,7 +105,7 @@ def billion(topology, **options):
         patch.object(attach, "check_parameters"),
         patch.object(gossip_step, "check_parameters"),
     ):
-        handle = gossip(decentralize(optimizer, topology, hosts=APART, **options))
+        handle = gossip(decentralize(optimizer, topology, hosts=APART[:2], **options))
         optimizer.step()
         seen = observed(gpu, handle, optimizer.step)
         assert sum(bucket.x.numel() for bucket in handle.buckets()) > 1e9
@@ -149,8 +149,6 @@ def everything(rank):
             results[name] = train(stand_in_gpu, *CASES[case], steps=1)[1]
     return results | {
         "long step": train(stand_in_gpu, *CASES["quantized gossip"], steps=2, compute_seconds=1000.0)[1],
-        "billion": billion("one_peer_exponential"),
-        "billion, int4": billion("one_peer_exponential", averaging="int4", bucket_mb=256),
         "blocking": blocking_calls(),
         "offloaded": offloaded(*CASES["quantized gossip"]),
         "gloo": over_gloo(),
@@ -160,6 +158,19 @@ def everything(rank):
 @pytest.fixture(scope="module")
 def workers():
     return run(4, everything, timeout=280)
+
+
+def billions(rank):
+    return {
+        "billion": billion("one_peer_exponential"),
+        "billion, int4": billion("one_peer_exponential", averaging="int4", bucket_mb=256),
+    }
+
+
+@pytest.fixture(scope="module")
+def pair():
+    """With one peer a round, a worker's operations do not depend on the number of workers."""
+    return run(2, billions, timeout=280)
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -196,14 +207,14 @@ def test_gossip_overlaps_with_a_long_step(workers):
     assert seen.waited == 0
 
 
-def test_gossip_of_a_billion_bfloat16_weights_takes_at_most_200_operations(workers):
-    seen = workers[0]["billion"]
+def test_gossip_of_a_billion_bfloat16_weights_takes_at_most_200_operations(pair):
+    seen = pair[0]["billion"]
     assert seen.counts["collective"] and seen.counts.total() <= 200, seen.counts
     assert not seen.host_waits
 
 
-def test_quantized_gossip_takes_at_most_50_operations_a_bucket(workers):
-    seen = workers[0]["billion, int4"]
+def test_quantized_gossip_takes_at_most_50_operations_a_bucket(pair):
+    seen = pair[0]["billion, int4"]
     buckets = seen.counts["collective"]
     assert 0 < buckets <= 8 and seen.counts.total() <= 50 * buckets, seen.counts
     assert not seen.host_waits

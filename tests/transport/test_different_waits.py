@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import threading
-import time
 
 import pytest
 import torch
@@ -49,12 +47,20 @@ def test_all_say_what_each_waits_for_and_one_says_what_to_do(topology: str, what
 def killed_while_it_waits(worker: int) -> tuple[tuple[int, ...], str]:
     x = torch.nn.Parameter(torch.zeros(10))
     optimizer = decentralize(torch.optim.SGD([x], lr=0.1), "ring", comm_timeout=8)
-    if worker == 1:  # it leaves notes of its wait from the third second on
-        threading.Timer(5, os.kill, (os.getpid(), signal.SIGKILL)).start()
+    notes = gossip(optimizer).transport._notes
+    post = notes.post_waiting_status
+
+    def post_and_die(*status: object) -> None:
+        post(*status)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    if worker == 1:
+        notes.post_waiting_status = post_and_die
     try:
         for step in range(4):
             if worker == 0 and step == 2:
-                time.sleep(6)
+                with pytest.raises(RuntimeError):  # worker 1 never comes, so this ends with its death
+                    torch.distributed.barrier()
             x.grad = torch.ones(10)
             optimizer.step()
         gossip(optimizer).distance()

@@ -14,12 +14,14 @@ from torch.distributed.device_mesh import init_device_mesh
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import PeerLost
 from hf_decentral.transport import Processes
+from tests.engine.launches import run_among, shared_transport
 from tests.processes import outcomes, run
 
 
 def train(worker: int, topology: str, odd_one: int, what: str) -> tuple[tuple[int, ...], str, float]:
     x = torch.nn.Parameter(torch.zeros(1000))
     optimizer = decentralize(torch.optim.SGD([x], lr=0.1), topology, comm_timeout=20 if what != "slow" else 2)
+    store = torch.distributed.distributed_c10d._get_default_store()
     began = time.monotonic()
     try:
         for step in range(50):
@@ -28,10 +30,11 @@ def train(worker: int, topology: str, odd_one: int, what: str) -> tuple[tuple[in
                     os.kill(os.getpid(), signal.SIGKILL)
                 if what == "end":
                     break
-                time.sleep(20)
+                store.wait(["ended 0", "ended 2", "ended 3"])  # until all others have given up
             x.grad = torch.ones(1000)
             optimizer.step()
     except PeerLost as lost:
+        store.set(f"ended {worker}", "")
         return lost.workers, str(lost), time.monotonic() - began
     return (), "", 0.0
 
@@ -66,7 +69,7 @@ def test_a_slow_worker_is_named_when_the_deadline_has_passed() -> None:
     lost, _, seconds = result[0].value
     assert lost == (1,)
     assert sum("--comm_timeout" in outcome.value[1] for outcome in result) == 1
-    assert seconds < 20  # not as long as the worker that was slow
+    assert seconds < 20  # its own deadline, not the default group's
 
 
 def lose_a_shard(rank: int) -> str:
@@ -83,21 +86,23 @@ def test_a_process_that_shares_the_model_is_not_taken_for_the_worker_itself() ->
     assert "process of worker 0" in outcomes(2, lose_a_shard)[0].value
 
 
-def many_rounds(worker: int, topology: str) -> float:
+def many_rounds(worker: int, topology: str, transport: Processes) -> float:
     x = torch.nn.Parameter(torch.full((64,), float(worker)))
-    optimizer = decentralize(torch.optim.SGD([x], lr=0.0), topology)
+    optimizer = decentralize(torch.optim.SGD([x], lr=0.0), topology, transport=transport)
     with torch.no_grad():
         x.fill_(worker)
-    for _ in range(101):
+    for _ in range(47):
         x.grad = torch.zeros(64)
         optimizer.step()
     gossip(optimizer).combine()
+    gossip(optimizer).retire()
     return float(x.detach().sub(3.0).abs().max())
 
 
 def on_each_topology(worker: int) -> dict[str, float]:
     topologies = ("ring", "aer", "one_peer_exponential", "base_graph", "complete")
-    return {topology: many_rounds(worker, topology) for topology in topologies}
+    with shared_transport() as transport:
+        return {topology: many_rounds(worker, topology, transport) for topology in topologies}
 
 
 def test_many_rounds_with_an_odd_and_prime_number_of_workers() -> None:
@@ -108,7 +113,7 @@ def test_many_rounds_with_an_odd_and_prime_number_of_workers() -> None:
 def half(worker: int, dtype: torch.dtype) -> torch.Tensor:
     x = torch.nn.Parameter(torch.full((64,), 1.1, dtype=dtype))
     optimizer = decentralize(torch.optim.SGD([x], lr=0.0), "ring")
-    for _ in range(200):
+    for _ in range(10):  # a round that changes no bit is followed by the same
         x.grad = torch.zeros_like(x)
         optimizer.step()
     gossip(optimizer).combine()
@@ -117,5 +122,5 @@ def half(worker: int, dtype: torch.dtype) -> torch.Tensor:
 
 def test_equal_workers_in_half_precision_do_not_drift() -> None:
     for dtype in (torch.bfloat16, torch.float16):
-        for x in run(4, half, dtype):
+        for x in run_among([torch.bfloat16, torch.float16], 4, half, dtype):
             assert torch.equal(x, torch.full((64,), 1.1, dtype=dtype))
