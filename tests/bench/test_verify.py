@@ -1,4 +1,7 @@
-"""The doctor's comparison with a plain All-Reduce passes a working network and fails a broken one."""
+"""The doctor's comparison with a plain All-Reduce fails a broken network.
+
+tests/cli/test_doctor.py runs it on a working one, with four workers.
+"""
 
 from functools import partial
 from unittest.mock import patch
@@ -15,33 +18,28 @@ from tests.processes import run
 from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
 
 
-def verified(rank, broken):
-    if broken:  # half of each message with weights or gradients arrives as zeros
+def verified(rank):
+    """Verify while half of each message with weights or gradients arrives as zeros."""
 
-        def damaged(tensor):
-            tensor = tensor.clone()
-            tensor[..., tensor.shape[-1] // 2 :] = 0
-            return tensor
+    def damaged(tensor):
+        tensor = tensor.clone()
+        tensor[..., tensor.shape[-1] // 2 :] = 0
+        return tensor
 
-        send, exchange = dist.isend, dist.all_to_all_single
-        dist.isend = lambda tensor, *args: send(damaged(tensor), *args)
-        dist.all_to_all_single = lambda out, tensor, **options: exchange(
-            out, damaged(tensor) if options.get("async_op") else tensor, **options
-        )
-        reduce = dist.all_reduce
-        dist.all_reduce = lambda tensor, **options: reduce(
-            tensor.copy_(damaged(tensor)) if options else tensor, **options
-        )
+    send, exchange = dist.isend, dist.all_to_all_single
+    dist.isend = lambda tensor, *args: send(damaged(tensor), *args)
+    dist.all_to_all_single = lambda out, tensor, **options: exchange(
+        out, damaged(tensor) if options.get("async_op") else tensor, **options
+    )
+    reduce = dist.all_reduce
+    dist.all_reduce = lambda tensor, **options: reduce(
+        tensor.copy_(damaged(tensor)) if options else tensor, **options
+    )
     return verify(WorkerContext(rank, dist.get_world_size()))
 
 
-def test_four_workers_pass():
-    for passed, report in run(4, verified, False):
-        assert passed, report
-
-
 def test_damaged_messages_fail_every_case():
-    for passed, report in run(2, verified, True):
+    for passed, report in run(2, verified):
         assert not passed and report.count("expected at most") == len(CASES), report
 
 
@@ -51,6 +49,7 @@ def verify_fsdp_on_streams(world):
         streams = {"Stream": lambda *_, **__: Stream(gpu), "current_stream": lambda *_: gpu.current}
         with (
             patch.multiple(torch.cpu, stream=gpu.on, Event=partial(Event, gpu), **streams),
+            patch("hf_decentral.bench.verify._STEPS", 2),  # the stand-in traces every operation
             patch.object(torch.cuda, "_sleep", lambda cycles: delayed.append(gpu.current is not gpu.main)),
         ):
             gpu.main_guards = False  # FSDP2's stream takes the next buffer without waiting for the main one

@@ -44,6 +44,15 @@ KEYS = {
 }
 
 
+# The demo with a smaller model. Other tests here start the real one.
+SMALL_DEMO = """
+from hf_decentral.cli import main
+from hf_decentral.experiments.catalog import TASKS
+TASKS["gpt2"].sizes["tiny"].flags.update(n_layer=1, n_embd=32, tokenizer="bpe:300", eval_contexts=16)
+main()
+"""
+
+
 def words(verb: str, *more: str | Path) -> list[str]:
     return [PYTHON, "-m", "hf_decentral.cli", verb, *map(str, more)]
 
@@ -51,9 +60,8 @@ def words(verb: str, *more: str | Path) -> list[str]:
 def run_cli(*more: str | Path) -> subprocess.CompletedProcess[str]:
     # Settings of the caller must not change what the demo shows.
     environment = {**os.environ, "COLUMNS": "200", "DECENTRAL_TOPOLOGY": "ring", "OMP_NUM_THREADS": "1"}
-    return subprocess.run(
-        words(str(more[0]), *more[1:]), env=environment, capture_output=True, text=True, timeout=280
-    )
+    command = [PYTHON, "-c", SMALL_DEMO, *map(str, more)]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280)
 
 
 @pytest.fixture(scope="module")

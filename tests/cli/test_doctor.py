@@ -94,7 +94,7 @@ def test_the_silent_trap_and_a_bad_setting_are_found_under_the_launcher(tmp_path
 def test_a_healthy_launch(tmp_path: Path):
     rows = launched_doctor(tmp_path / "x.json", ACCELERATE_USE_CPU="true")
     assert rows["world"]["found"] == "the launcher started 2 processes, Accelerate sees 2"
-    assert rows["world"]["status"] == "ok"
+    assert rows["world"]["status"] == rows["exchange"]["status"] == "ok"
     assert "cpu_one_host.yaml" in rows["settings"]["found"]
 
 

@@ -249,8 +249,12 @@ def test_the_commands_of_a_dry_run_start_the_same_run(two):
     )
     assert dry.end() == 0
     lines = [line for line in dry.output.splitlines() if not line.startswith("#")]
-    torchrun = f"{two.python} -m torch.distributed.run "
-    torchrun = f"PYTHON_EXEC={sys.executable} {torchrun}"  # a warm worker has imported hf_decentral too early
+    # New interpreters as workers: a warm one has imported hf_decentral too early.
+    code = (
+        f"import os; os.environ['PYTHON_EXEC'] = {sys.executable!r}\n"
+        "from torch.distributed.run import main; main()"
+    )
+    torchrun = f"{two.python} -c {shlex.quote(code)} "
     runs = [two.start(k, ["sh", "-c", line.replace("torchrun ", torchrun)]) for k, line in enumerate(lines)]
     assert [run.end() for run in runs] == [0, 0]
     seen = json.loads((two.folders[1] / "worker1.json").read_text())

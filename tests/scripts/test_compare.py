@@ -19,12 +19,11 @@ from tests.warm import PYTHON
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PLAN = """
-- {method: allreduce, lr: 1e-3, steps: 10, layers: 1, width: 32, block: 16}
-- {method: [dadamw, accumadamw], topology: aer, lr: 1e-3, steps: 10, layers: 1, width: 32, block: 16}
-- {method: dadamw, topology: ring, complete_steps: 3, embedding_scale: 4, lr: 1e-3, steps: 10, layers: 1,
-   width: 32, block: 16}
-- {method: allreduce, gradients: int4, lr: 1e-3, steps: 10, layers: 1, width: 32, block: 16}
-- {method: dadamw, topology: "then(aer, 5, allreduce)", lr: 1e-3, steps: 10, layers: 1, width: 32, block: 16}
+- &small {method: allreduce, lr: 1e-3, steps: 10, layers: 1, width: 32, block: 16, contexts: 8}
+- {<<: *small, method: [dadamw, accumadamw], topology: aer}
+- {<<: *small, method: dadamw, topology: ring, complete_steps: 3, embedding_scale: 4}
+- {<<: *small, gradients: int4}
+- {<<: *small, method: dadamw, topology: "then(aer, 5, allreduce)"}
 """
 
 
@@ -102,7 +101,7 @@ def test_a_plan_is_read_like_other_configuration_files(tmp_path: Path) -> None:
     ("words", "key"),
     [
         (("--variants", "local", "ddp", "ring", "--apart", "--model", "gpt2-nano"), "ratio_to_ddp"),
-        (("--variants", "ddp,ring", "--memory", "--memory_mb", "64"), "memory_above_local"),
+        (("--variants", "ddp,ring", "--memory", "--memory_mb", "32"), "memory_above_local"),
     ],
     ids=["time", "memory"],
 )
@@ -110,7 +109,7 @@ def test_the_benchmark_under_a_launcher(tmp_path: Path, words: tuple[str, ...], 
     file = tmp_path / "step.json"
     script = [str(ROOT / "scripts" / "benchmark.py"), *words, "--json", str(file)]
     small = ["--blocks", "2", "--steps", "1", "--block_size", "8"]
-    launch = [PYTHON, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    launch = torchrun(2)
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     done = subprocess.run([*launch, *script, *small], capture_output=True, text=True, env=environment)
     assert done.returncode == 0, done.stderr

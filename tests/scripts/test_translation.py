@@ -14,13 +14,13 @@ from huggingface_hub.errors import LocalEntryNotFoundError
 from transformers import AutoModelForSeq2SeqLM, AutoTokenizer
 
 from tests.scripts.launches import ROOT, accelerate, begin, environment, finish, lines, summary_of
+from tests.text import small_wordnet
 from tests.warm import PYTHON
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 SCRIPT = ROOT / "scripts" / "finetune_translation.py"
-WORDNET = ROOT.parent / "shared" / "data" / "nltk_data"
 SMALL = [
-    *("--size=tiny", "--vocabulary_size=600", "--max_steps=6", "--max_tokens=600", "--max_samples=60"),
+    *("--size=tiny", "--vocabulary_size=600", "--max_steps=6", "--max_tokens=300", "--max_samples=29"),
     *("--max_source_length=24", "--max_target_length=24", "--warmup_steps=2", "--report_to=none"),
     *("--logging_steps=2", "--save_strategy=no", "--generation_num_beams=2", "--learning_rate=2e-3"),
 ]
@@ -56,7 +56,7 @@ def test_a_run_with_scores_that_sacrebleu_finds_again(tmp_path: Path, flags: lis
     assert summary["topology"] == flags[0].split("=")[1]
     for name in ("bleu", "val_loss", "tokens", "step_seconds", "optim", "sent_bytes"):
         assert summary[name] is not None
-    assert summary["settings"]["max_tokens"] == 600 and summary["settings"]["train_file"] is None
+    assert summary["settings"]["max_tokens"] == 300 and summary["settings"]["train_file"] is None
     assert summary["tokens"] > 0 and "tok:13a" in summary["bleu_signature"]
     again = subprocess.run(
         [PYTHON, "-m", "sacrebleu", "references.txt", "-i", "predictions.txt"],
@@ -74,7 +74,7 @@ def test_a_run_with_scores_that_sacrebleu_finds_again(tmp_path: Path, flags: lis
 
 def test_it_resumes_where_it_stopped_and_fine_tunes_what_it_saved(tmp_path: Path) -> None:
     launcher, saving = accelerate("decentralized_aer.yaml", 2), ["--save_strategy=steps", "--save_steps=3"]
-    common = ["--topology=ring", "--optim=dadamw", *saving]
+    common = ["--topology=ring", "--optim=dadamw", "--generation_max_length=3", *saving]
     # As released versions trained: the resumed run must take this from the checkpoint.
     whole = translated(launcher, tmp_path / "whole", *common, "--inner_dropout=0")
     stopped = tmp_path / "stopped"
@@ -120,9 +120,9 @@ def test_a_test_set_with_an_empty_reference_an_empty_source_and_a_copy(tmp_path:
     log = (tmp_path / "out.log").read_text()
     assert summary["meteor"] is not None or log.index("WordNet was not found") < log.index("'loss'")
     assert len((tmp_path / "out" / "predictions.txt").read_text().splitlines()) == 6
-    if WORDNET.exists():
-        summary = translated([PYTHON], tmp_path / "two", *files, f"--wordnet={WORDNET}", "--max_steps=2")
-        assert 0 <= summary["meteor"] <= 1
+    wordnet = small_wordnet.packed(tmp_path / "nltk_data")
+    summary = translated([PYTHON], tmp_path / "two", *files, f"--wordnet={wordnet}", "--max_steps=2")
+    assert 0 <= summary["meteor"] <= 1
 
 
 def test_bad_data_gives_a_short_error(tmp_path: Path) -> None:
@@ -176,13 +176,13 @@ def test_two_workers_fine_tune_the_real_t5_small(tmp_path: Path, t5_small: Path)
     command = [
         *accelerate("decentralized_aer.yaml", 2), str(SCRIPT),
         f"--recipe={SCRIPT.parent}/recipes/t5_small.yaml",
-        f"--model={t5_small}", f"--train_file={data}", f"--validation_file={data}", "--max_steps=3",
-        "--per_device_eval_batch_size=2", f"--output_dir={output}",
+        f"--model={t5_small}", f"--train_file={data}", f"--validation_file={data}", "--max_steps=2",
+        "--warmup_steps=0", "--per_device_eval_batch_size=2", f"--output_dir={output}",
     ]  # fmt: skip
     summary = summary_of(begin(command, output), output)
     assert summary["settings"]["prefix"] == "translate English to German: "
     assert (summary["optim"], summary["topology"], summary["workers"]) == ("accumadam", "aer", 2)
     losses = [line["val_loss"] for line in lines(output) if "val_loss" in line]
-    assert len(losses) == 3 and summary["val_loss"] == losses[-1] < losses[0]
+    assert len(losses) == 2 and summary["val_loss"] == losses[-1] < losses[0]
     assert (output / "predictions.txt").read_text(encoding="utf-8").startswith("Das Haus ist wunderbar.\n")
     assert summary["bleu"] > 60

@@ -14,6 +14,7 @@ import pytest
 from hf_decentral.errors import SettingsError
 from hf_decentral.text.metrics import bleu, meteor, path
 from tests.text import small_wordnet
+from tests.warm import PYTHON
 
 PREDICTIONS = [
     "the auto stopped on the mat",
@@ -33,13 +34,14 @@ REFERENCES = [
 # One fresh process for all: importing `evaluate` takes seconds. It forks the three of the distributed part,
 # the last of which has no sentence.
 SCRIPT = """
-import json, multiprocessing, sys
+import json, multiprocessing, os, sys
 
 def no_network(event, arguments):
     if event in ("socket.connect", "socket.getaddrinfo"):
         raise RuntimeError(f"{event} {arguments}")
 
 sys.addaudithook(no_network)
+os.environ.update(HF_EVALUATE_OFFLINE="1", HF_HOME=os.path.abspath("home"))
 import evaluate
 from hf_decentral.text.metrics import path
 from hf_decentral.text.decentral_bleu import DecentralBleu
@@ -103,15 +105,9 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     (folder / "script.py").write_text(SCRIPT)
     # From a strange folder, so that nothing is found by its name in the current one.
     run = subprocess.run(
-        [sys.executable, "script.py", "given.json"],
+        [PYTHON, "script.py", "given.json"],
         cwd=folder,
-        env={
-            **os.environ,
-            "HF_EVALUATE_OFFLINE": "1",
-            "HF_HUB_OFFLINE": "1",
-            "HF_HOME": str(folder / "home"),
-            "PYTHONPATH": str(Path(__file__).resolve().parents[2]),
-        },
+        env={**os.environ, "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"},
         capture_output=True,
         text=True,
         timeout=240,

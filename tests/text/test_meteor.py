@@ -32,7 +32,7 @@ def only_what_a_test_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     metrics._read_wordnet.cache_clear()
 
 
-def test_values_that_nltk_publishes_and_synonyms():
+def test_the_real_one_gives_published_values_and_synonyms_packed_and_unpacked(tmp_path):
     place = small_wordnet.real()
     for prediction, references, published in (
         (GUIDE, GUIDES[:1], 0.6944),
@@ -46,6 +46,10 @@ def test_values_that_nltk_publishes_and_synonyms():
     assert meteor(["zebra"], ["car"], wordnet=place) == 0
     # nltk hands stems to WordNet, and 'automobil' is no word; our score is nltk's.
     assert meteor(["automobile"], ["car"], wordnet=place) == 0
+    scored = meteor([GUIDE, "auto"], [GUIDES, "car"], wordnet=place)
+    with zipfile.ZipFile(place / "corpora" / "wordnet.zip") as archive:
+        archive.extractall(tmp_path / "corpora")
+    assert meteor([GUIDE, "auto"], [GUIDES, "car"], wordnet=tmp_path) == scored
 
 
 @pytest.mark.filterwarnings("ignore:The multilingual functions are not available")
@@ -119,14 +123,6 @@ def test_wordnet_is_found_where_it_is_named(tmp_path, form, named):
     assert find_wordnet(place) == find_wordnet(str(place)) == lies.resolve()
     assert meteor(["auto"], ["car"], wordnet=place) > 0
     assert meteor(["zebra"], ["car"], wordnet=place) == 0
-
-
-def test_the_real_one_packed_and_unpacked(tmp_path):
-    packed = small_wordnet.real()
-    scored = meteor([GUIDE, "auto"], [GUIDES, "car"], wordnet=packed)
-    with zipfile.ZipFile(packed / "corpora" / "wordnet.zip") as archive:
-        archive.extractall(tmp_path / "corpora")
-    assert meteor([GUIDE, "auto"], [GUIDES, "car"], wordnet=tmp_path) == scored
 
 
 def test_the_environment_and_nltks_path(tmp_path, monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +13,14 @@ from safetensors.torch import save_file
 from torch.nn.functional import cross_entropy
 
 from hf_decentral.errors import CheckpointError, SettingsError
-from hf_decentral.text import SIZES, average_checkpoints, encode, transformer
+from hf_decentral.text import SIZES, average_checkpoints, encode, load_vocabulary, transformer
 from hf_decentral.text.models import read_inner_dropout
+
+
+@pytest.fixture(scope="module")
+def vocabulary(tiny: Any) -> Any:
+    """A small one, or the output layer is most of each model."""
+    return load_vocabulary(tiny["train"], 400)
 
 
 @pytest.fixture
@@ -55,10 +62,11 @@ def test_dropout_and_positions(vocabulary: Any) -> None:
 
 
 def test_inner_dropout_acts_in_training_and_is_read_back(vocabulary: Any, tmp_path: Path) -> None:
-    assert transformer("tiny", vocabulary).config.attention_dropout == 0  # as released
-    config = transformer("tiny", vocabulary, dropout=0.25, inner_dropout=None).config
+    build = partial(transformer, "tiny", vocabulary, max_positions=16)
+    assert build().config.attention_dropout == 0  # as released
+    config = build(dropout=0.25, inner_dropout=None).config
     assert config.attention_dropout == config.activation_dropout == 0.25
-    model, ids = transformer("tiny", vocabulary, dropout=0.0, inner_dropout=0.5), torch.tensor([[9, 8, 7, 1]])
+    model, ids = build(dropout=0.0, inner_dropout=0.5), torch.tensor([[9, 8, 7, 1]])
     assert model(input_ids=ids, labels=ids).loss != model(input_ids=ids, labels=ids).loss
     assert read_inner_dropout(tmp_path) is None
     model.config.save_pretrained(tmp_path)
@@ -156,14 +164,14 @@ def test_it_learns_to_copy(vocabulary: Any) -> None:
     """A model that learns nothing, or that sees its own labels, fails here: it copies by generating."""
     torch.manual_seed(0)
     model = transformer("tiny", vocabulary, dropout=0.0, max_positions=8)
-    optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
-    ends = torch.ones(64, 1, dtype=torch.int64)
-    for step in range(250):
-        tokens = torch.cat([torch.randint(4, 12, (64, 3)), ends], dim=1)
+    optimizer = torch.optim.Adam(model.parameters(), lr=1e-3, fused=True)
+    ends = torch.ones(32, 1, dtype=torch.int64)
+    for step in range(150):
+        tokens = torch.cat([torch.randint(4, 12, (32, 3)), ends], dim=1)
         loss = model(input_ids=tokens, labels=tokens).loss
         loss.backward()
         for group in optimizer.param_groups:
-            group["lr"] = 1e-3 * min(1.0, (step + 1) / 50)
+            group["lr"] = 1e-3 * min(1.0, (step + 1) / 20, (150 - step) / 40)
         optimizer.step()
         optimizer.zero_grad()
     held_out = torch.cat([torch.randint(4, 12, (16, 3)), ends[:16]], dim=1)
@@ -176,7 +184,7 @@ def test_the_mean_of_models_loads_into_one(vocabulary: Any, tmp_path: Path, part
     models = []
     for seed in range(3):
         torch.manual_seed(seed)
-        models.append(transformer("tiny", vocabulary))
+        models.append(transformer("tiny", vocabulary, max_positions=16))
         models[-1].save_pretrained(tmp_path / str(seed), max_shard_size=part)
     assert (tmp_path / "0" / "model.safetensors").exists() == (part == "5GB")
     mean = average_checkpoints([tmp_path / str(seed) for seed in range(3)])
