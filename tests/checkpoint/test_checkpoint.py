@@ -18,7 +18,7 @@ from hf_decentral.checkpoint.folder import CheckpointWriter, read_manifest
 from hf_decentral.engine import gossip
 from hf_decentral.errors import CheckpointError, DecentralizedError
 from tests.plugin.loops import Run, mean, model, same
-from tests.processes import run
+from tests.processes import run, run_cases
 
 pytestmark = pytest.mark.processes
 
@@ -79,20 +79,23 @@ def _again(rank: int, folder: str, topology: str) -> dict[str, Any]:
     return {**_end(r), "counter": counter.value, "loaded": loaded}
 
 
-@pytest.mark.parametrize("topology", ["aer", "complete", "allreduce"])
-def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(tmp_path: Path, topology: str) -> None:
+def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(tmp_path: Path) -> None:
     """Replicas, moments, scaler, scheduler, random numbers, and the order of the rows (C2, C9, C12)."""
-    folder = str(tmp_path / "checkpoint")
-    through = run(4, _through, folder, topology)
-    again = run(4, _again, folder, topology)
+    cases = {name: (str(tmp_path / name / "checkpoint"), name) for name in ("aer", "complete", "allreduce")}
+    through, again = run_cases(4, _through, cases), run_cases(4, _again, cases)
+    for folder, topology in cases.values():
+        _compare_resumed(folder, topology, through[topology], again[topology])
+
+
+def _compare_resumed(folder: str, topology: str, through: list[Any], again: list[Any]) -> None:
     for rank, (a, b) in enumerate(zip(through, again, strict=True)):
-        assert same(a["state"], b["state"]), f"worker {rank}"
+        assert same(a["state"], b["state"]), f"{topology}, worker {rank}"
         assert all(torch.equal(m, n) for m, n in zip(a["moments"], b["moments"], strict=True))
         assert (a["lr"], a["scale"], a["random"]) == (b["lr"], b["scale"], b["random"])
         assert b["counter"] == 10 + rank
     replicas = [r["loaded"] for r in again]
     assert same(replicas[0], replicas[1]) == (topology == "allreduce")
-    assert sorted(os.listdir(tmp_path)) == ["checkpoint"]  # nothing is left aside
+    assert os.listdir(Path(folder).parent) == ["checkpoint"]  # nothing is left aside
     net = model()
     load_checkpoint_in_model(net, folder)
     if topology != "allreduce":
@@ -123,12 +126,14 @@ def _elsewhere(rank: int, folder: str) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4), (2, 1)])
-def test_another_number_of_workers_starts_from_the_consensus(tmp_path: Path, before: int, after: int) -> None:
+@pytest.mark.parametrize(("before", "after"), [(4, [2]), (2, [4, 1])])
+def test_another_number_of_workers_starts_from_the_consensus(
+    tmp_path: Path, before: int, after: list[int]
+) -> None:
     """C6."""
     folder = str(tmp_path / "checkpoint")
     old = run(before, _saved, folder)
-    new = run(after, _elsewhere, folder)
+    new = [r for workers in after for r in run(workers, _elsewhere, folder)]
     expected = mean([r["state"] for r in old])
     for r in new:
         assert r["moments"] == 0 and r["steps"] == old[0]["steps"] == 40
@@ -196,14 +201,17 @@ def of_two(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.parametrize("how", DAMAGES)
-def test_a_damaged_checkpoint_is_refused_on_every_worker(tmp_path: Path, of_two: Path, how: str) -> None:
-    folder = shutil.copytree(of_two, tmp_path / "checkpoint")
-    expected = _damage(folder, how)
-    before = sorted((p.name, p.stat().st_size) for p in folder.rglob("*"))
-    for text, unchanged, steps in run(2, _refused, str(folder), {}):
-        assert expected in text and "nothing was loaded" in text and unchanged and steps == 2
-    assert before == sorted((p.name, p.stat().st_size) for p in folder.rglob("*"))
+def test_a_damaged_checkpoint_is_refused_on_every_worker(tmp_path: Path, of_two: Path) -> None:
+    def list_files() -> list[tuple[Path, int]]:
+        return sorted((p, p.stat().st_size) for p in tmp_path.glob("*/checkpoint/**/*"))
+
+    folders = {how: shutil.copytree(of_two, tmp_path / how / "checkpoint") for how in DAMAGES}
+    expected = {how: _damage(folder, how) for how, folder in folders.items()}
+    before = list_files()
+    for how, results in run_cases(2, _refused, {how: (str(folders[how]), {}) for how in DAMAGES}).items():
+        for text, unchanged, steps in results:
+            assert expected[how] in text and "nothing was loaded" in text and unchanged and steps == 2, how
+    assert before and before == list_files()
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ from hf_decentral.timing.measured import Measured, Work, read_cluster_file, writ
 from hf_decentral.timing.prices import STEP_RATIOS
 from hf_decentral.transport import Memory
 from tests.plugin.loops import WIDTH, Run, accelerator, mean, model, same
-from tests.processes import run
+from tests.processes import run, run_cases
 from tests.scripts.launches import environment
 from tests.warm import PYTHON
 
@@ -174,20 +174,20 @@ def _again(rank: int, folder: str, stop: int, before: int, averaging: str) -> tu
 def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(tmp_path: Path, averaging: str) -> None:
     folder = str(tmp_path)
     whole = run(2, _through, folder, averaging)
-    for stop, before in (
+    resumes = [
         (4, 2),
         (4, TRIAL_STEPS + 1),
         (TRIAL_STEPS, 0),
         (TRIAL_STEPS + 5, 3),
         (TRIAL_STEPS + 5, TRIAL_STEPS + 2),
-    ):
+    ]
+    cases = {resume: (folder, *resume, averaging) for resume in resumes}
+    for (stop, before), again in run_cases(2, _again, cases).items():
         manifest = json.loads((tmp_path / str(stop) / "decentral.json").read_text())
         chosen = stop >= TRIAL_STEPS
         assert manifest["topology"] == ("ring" if chosen else "auto")
         assert manifest["averaging"] == (averaging if chosen else "plain")
-        for before_it, (loaded, state) in zip(
-            whole, run(2, _again, folder, stop, before, averaging), strict=True
-        ):
+        for before_it, (loaded, state) in zip(whole, again, strict=True):
             assert loaded == ("ring" if chosen else "auto")
             assert same(before_it, state), (stop, before)
 
@@ -244,15 +244,16 @@ def _other_run(rank: int, folder: str, topology: str, settings: dict[str, Any]) 
 
 def test_which_checkpoint_topologies_are_accepted(checkpoints: Path) -> None:
     trial, after = str(checkpoints / "4"), str(checkpoints / str(TRIAL_STEPS + 5))
-    for folder, topology, settings, expected in (
+    cases = [
         (trial, "ring", {}, "the topology"),
         (after, "ring", {"averaging": "int4"}, "ring"),
         (after, "aer", {"averaging": "int4"}, "the topology"),
         (after, "auto", {"averaging": "int8"}, "averaging 'int4'"),
         (after, "auto", {"algorithm": "ldsgd"}, "the topology"),
-    ):
-        for text in run(2, _other_run, folder, topology, settings):
-            assert expected in text, (topology, settings)
+    ]
+    results = run_cases(2, _other_run, {repr(case[:3]): case[:3] for case in cases})
+    for (name, texts), (*_, expected) in zip(results.items(), cases, strict=True):
+        assert all(expected in text for text in texts), (name, texts)
 
 
 def _alone(rank: int) -> tuple[list[str], str]:
@@ -366,21 +367,20 @@ def test_a_cluster_file_is_used_without_a_trial(tmp_path: Path) -> None:
     assert [len(r["told"]) for r in results] == [1, 0]
 
 
-@pytest.mark.parametrize(
-    ("measured", "settings", "expected"),
-    [
+def test_the_file_of_another_cluster_or_model_is_refused(tmp_path: Path) -> None:
+    refusals = [
         (_measured(3, (0, 0, 0)), {}, r"3 workers on 1 host.*2 workers on 1 host"),
         (_measured(2, (0, 1)), {}, r"2 hosts \(1 \+ 1\).*2 workers on 1 host"),
         (_measured(2, (0, 0)), {"hosts": "1,1"}, r"1 host.*2 workers on 2 hosts \(1 \+ 1\)"),
         (_measured(2, (0, 0), size=4e6), {}, r"4 MB.*0\.000"),
-    ],
-)
-def test_the_file_of_another_cluster_or_model_is_refused(
-    tmp_path: Path, measured: Measured, settings: dict[str, Any], expected: str
-) -> None:
-    write_cluster_file(tmp_path / "cluster.json", measured)
-    for r in run(2, _with_file, str(tmp_path / "cluster.json"), settings):
-        assert re.search(expected, r["error"]) and "cluster.json" in r["error"]
+    ]
+    cases = {}
+    for k, (measured, settings, expected) in enumerate(refusals):
+        write_cluster_file(file := tmp_path / str(k) / "cluster.json", measured)
+        cases[expected] = str(file), settings
+    for expected, results in run_cases(2, _with_file, cases).items():
+        for r in results:
+            assert re.search(expected, r["error"]) and "cluster.json" in r["error"]
 
 
 def _two_by_file(rank: int, file: str) -> str:
@@ -520,10 +520,10 @@ def _ordered(rank: int, order: str) -> dict[str, Any]:
     return {"plan": (plan.topology.name, plan.averaging, plan.order.value), "sent": r.plugin.sent_bytes}
 
 
-@pytest.mark.parametrize("order", ["atc", "cta"])
-def test_the_order_stays(order: str) -> None:
-    for r in run(2, _ordered, order):
-        assert r["plan"] == ("ring", "bf16", order) and r["sent"] > 0
+def test_the_order_stays() -> None:
+    for order, results in run_cases(2, _ordered, {order: (order,) for order in ("atc", "cta")}).items():
+        for r in results:
+            assert r["plan"] == ("ring", "bf16", order) and r["sent"] > 0
 
 
 def _unprepared_optimizers(rank: int) -> list[str]:

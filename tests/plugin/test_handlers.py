@@ -23,6 +23,7 @@ from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, Decentralize
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.elastic.lighthouse import serve
 from hf_decentral.errors import MismatchError, PeerLost
+from hf_decentral.plugin import report
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.transport import lost, messages
 from tests.elastic import hosts
@@ -346,6 +347,7 @@ def a_lost_worker_is_named(rank, how):
     loop.plugin.gather(None)
     if rank == 1:
         os._exit(0)
+    report._PATIENCE_SECONDS = 0.0  # at exit, each earlier loop's report would wait for the lost worker
     for each in (loop, with_buffer, early):
         with pytest.raises(PeerLost) as error:
             each.train(range(3))

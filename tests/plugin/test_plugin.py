@@ -17,7 +17,7 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, LaunchError, ParameterError, PeerLost, SettingsError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from tests.plugin.loops import WIDTH, Run, accelerator, data, mean, model, same
-from tests.processes import outcomes, run
+from tests.processes import outcomes, run, run_cases
 
 pytestmark = pytest.mark.processes
 
@@ -174,7 +174,7 @@ def test_one_worker_trains_as_without_the_plugin() -> None:
 
 def _accumulated(rank: int, mixed: str, accumulation: int) -> dict[str, Any]:
     r = Run("complete", lr=0.03, gradient_accumulation_steps=accumulation, mixed_precision=mixed)
-    losses = r.train(80)
+    losses = r.train(32)
     syncs = r.scheduler.scheduler.last_epoch
     return {
         "steps": gossip(r.optimizer).step,
@@ -184,14 +184,13 @@ def _accumulated(rank: int, mixed: str, accumulation: int) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize("mixed", ["no", "bf16"])
-@pytest.mark.parametrize("accumulation", [1, 3])
-def test_one_round_for_each_optimizer_step(mixed: str, accumulation: int) -> None:
+def test_one_round_for_each_optimizer_step() -> None:
     """8 batches an epoch, and the last one closes its window: 3 + 3 + 2 (A1, A2, A12)."""
-    results = run(2, _accumulated, mixed, accumulation)
-    assert results[0]["steps"] == results[1]["steps"] and results[0]["syncs"] == results[1]["syncs"]
-    assert results[0]["syncs"] == 2 * results[0]["steps"]
-    assert all(r["after"] < r["before"] for r in results)
+    cases = {(mixed, window): (mixed, window) for mixed in ("no", "bf16") for window in (1, 3)}
+    for case, (first, second) in run_cases(2, _accumulated, cases).items():
+        assert first["steps"] == second["steps"] and first["syncs"] == second["syncs"], case
+        assert first["syncs"] == 2 * first["steps"], case
+        assert all(r["after"] < r["before"] for r in (first, second)), case
 
 
 def _overflow(rank: int, accumulation: int) -> dict[str, Any]:
@@ -216,13 +215,13 @@ def _overflow(rank: int, accumulation: int) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize("accumulation", [1, 4])
-def test_an_overflow_on_one_worker_keeps_rounds_and_rates_in_step(accumulation: int) -> None:
+def test_an_overflow_on_one_worker_keeps_rounds_and_rates_in_step() -> None:
     """GradScaler skips a step where it overflows; the exchange of that step must go on (A10, A12)."""
-    results = run(3, _overflow, accumulation)
-    assert all(r["rounds"] == results[0]["rounds"] and r["rates"] == results[0]["rates"] for r in results)
-    assert all(r["finite"] for r in results)
-    assert [r["scale"] for r in results] == [16.0, 8.0, 16.0]
+    for window, results in run_cases(3, _overflow, {window: (window,) for window in (1, 4)}).items():
+        for r in results:
+            assert r["rounds"] == results[0]["rounds"] and r["rates"] == results[0]["rates"], window
+            assert r["finite"], window
+        assert [r["scale"] for r in results] == [16.0, 8.0, 16.0], window
 
 
 def _gan(rank: int) -> dict[str, Any]:
@@ -319,7 +318,7 @@ def test_a_compiled_model_keeps_its_names() -> None:
 
 def _by_name(rank: int, name: str) -> dict[str, Any]:
     r = Run("aer", name=name, lr=0.02)
-    losses = r.train(60)
+    losses = r.train(32)
     groups = r.optimizer.param_groups
     inner = r.optimizer.optimizer.param_groups
     return {

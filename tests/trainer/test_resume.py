@@ -17,7 +17,7 @@ from torch import Tensor
 from transformers import TrainerCallback
 
 from hf_decentral.errors import CheckpointError
-from tests.processes import outcomes, run
+from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Replicas, stock, trainer, weights
 
 pytestmark = pytest.mark.processes
@@ -57,24 +57,27 @@ def test_all_workers_write_to_the_folder_of_the_first(tmp_path: Path) -> None:
     assert results[0] == results[1] and "decentral_worker_1.pt" in results[0][1]
 
 
-@pytest.mark.parametrize(
-    "changed",
-    [
-        {"max_steps": 8, "hosts": "1,1,1", "save_steps": 6, "lr_scheduler_type": "cosine"},
-        {"save_only_model": True, "topology": "ring", "frozen": True},
-        {"gradient_accumulation_steps": 2, "optim": "adamw_torch", "averaging": RULES},
-    ],
-    ids=["second epoch", "save_only_model, frozen weights", "accumulation, rules"],
-)
-def test_three_workers_resume_bit_for_bit(tmp_path: Path, changed: dict[str, Any]) -> None:
-    whole = run(3, _seen, str(tmp_path / "whole"), None, changed)
-    at = changed.get("save_steps", 3)
-    shutil.copytree(tmp_path / "whole" / f"checkpoint-{at}", tmp_path / "stopped" / f"checkpoint-{at}")
-    again = run(3, _seen, str(tmp_path / "stopped"), True, changed)
-    for before, after in zip(whole, again, strict=True):
-        assert len(after) == len(before) - at
-        for a, b in zip(before[at:], after, strict=True):
-            assert torch.equal(a, b)
+RESUMES = {
+    "second epoch": {"max_steps": 8, "hosts": "1,1,1", "save_steps": 6, "lr_scheduler_type": "cosine"},
+    "save_only_model, frozen weights": {"save_only_model": True, "topology": "ring", "frozen": True},
+    "accumulation, rules": {"gradient_accumulation_steps": 2, "optim": "adamw_torch", "averaging": RULES},
+}
+
+
+def test_three_workers_resume_bit_for_bit(tmp_path: Path) -> None:
+    def train(folder: str, resume: Any) -> dict[str, list[Any]]:
+        cases = {name: (str(tmp_path / name / folder), resume, RESUMES[name]) for name in RESUMES}
+        return run_cases(3, _seen, cases)
+
+    whole = train("whole", None)
+    stops = {name: changed.get("save_steps", 3) for name, changed in RESUMES.items()}
+    for name, at in stops.items():
+        shutil.copytree(*(tmp_path / name / folder / f"checkpoint-{at}" for folder in ("whole", "stopped")))
+    again = train("stopped", True)
+    for name, at in stops.items():
+        for before, after in zip(whole[name], again[name], strict=True):
+            assert len(after) == len(before) - at, name
+            assert all(map(torch.equal, before[at:], after)), name
 
 
 def test_other_numbers_of_workers_resume_from_the_consensus(tmp_path: Path) -> None:

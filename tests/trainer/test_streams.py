@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from tests.processes import run
+from tests.processes import run, run_cases
 from tests.trainer.runs import LENGTH, VOCABULARY, Replicas, trainer, weights
 
 pytestmark = pytest.mark.processes
@@ -102,15 +102,15 @@ def _read(rank: int, folder: str, shards: int, dispatch: bool, steps: int) -> li
     return results
 
 
-@pytest.mark.parametrize("dispatch", [False, True])
 @pytest.mark.parametrize(("shards", "workers", "steps"), [(2, 3, 4), (3, 2, 8)])
 def test_no_row_is_lost_where_shards_are_no_multiple_of_the_workers(
-    tmp_path: Path, dispatch: bool, shards: int, workers: int, steps: int
+    tmp_path: Path, shards: int, workers: int, steps: int
 ) -> None:
     """The last step of an epoch has two rows, and is filled up to one row for each worker or to a full batch
     (J4)."""
-    results = run(workers, _read, str(tmp_path), shards, dispatch, steps)
-    rows = [token for item in results for token in item]
-    assert set(rows) == set(range(shards * ROWS))
-    last = 2 * workers if not dispatch else max(workers, 2)
-    assert len(rows) == 2 * workers * (steps - 1) + last
+    cases = {dispatch: (str(tmp_path), shards, dispatch, steps) for dispatch in (False, True)}
+    for dispatch, results in run_cases(workers, _read, cases).items():
+        rows = [token for item in results for token in item]
+        assert set(rows) == set(range(shards * ROWS)), dispatch
+        last = 2 * workers if not dispatch else max(workers, 2)
+        assert len(rows) == 2 * workers * (steps - 1) + last, dispatch
