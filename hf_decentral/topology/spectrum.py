@@ -89,7 +89,8 @@ def largest_stable_step(matrices: Sequence[Tensor]) -> float:
     eye = torch.eye(len(matrices[0]), dtype=torch.float64)
 
     def is_unstable(a: float, slack: float) -> bool:
-        return spectral_radius(compose_rounds(weights - a * eye for weights in matrices)) > 1 + slack
+        period = compose_rounds(weights - a * eye for weights in matrices)
+        return spectral_radius(period, stop_below=1.0) > 1 + slack
 
     low = 0.0
     while low < _SEARCH_LIMIT and not is_unstable(low + _SEARCH_STEP, 1e-9):
@@ -101,11 +102,14 @@ def largest_stable_step(matrices: Sequence[Tensor]) -> float:
     return low
 
 
-def spectral_radius(matrix: Tensor) -> float:
+def spectral_radius(matrix: Tensor, *, stop_below: float = 0.0) -> float:
     """Return the largest absolute eigenvalue of a square matrix.
 
     It uses Gelfand's formula ``||A^k||^(1/k)``, since an eigenvalue solver may fail on a matrix that holds
     only rounding error, as arises for topologies that reach the exact mean.
+
+    Args:
+        stop_below: return the first estimate below this. Every estimate is an upper bound on the radius.
     """
     import torch
 
@@ -115,6 +119,8 @@ def spectral_radius(matrix: Tensor) -> float:
         if norm == 0.0:
             return 0.0
         logarithm += math.log(norm) / 2**doubling
+        if math.exp(logarithm) < stop_below:
+            break
         power = power / norm
         power = power @ power
     return math.exp(logarithm)
