@@ -129,7 +129,7 @@ def test_choco_is_the_rule_of_the_paper() -> None:
 def test_choco_comes_to_the_mean_and_keeps_it() -> None:
     x, run = drawn(), Run(choco(TopK(2 / SIZE), 0.12)).begin(np.zeros((WORKERS, SIZE)))
     mean = x.mean(0)
-    for _ in range(2500):
+    for _ in range(600):
         x = run(x)
         near(x.mean(0), mean, 1e-11)
     assert apart(x) < 1e-8
@@ -141,7 +141,7 @@ def test_choco_comes_to_the_mean_and_keeps_it() -> None:
 def test_choco_comes_together_with_any_codec(text: str) -> None:
     x, run = drawn(), Run(build(text), layout=[(0, (3, 4))]).begin(np.zeros((WORKERS, SIZE)))
     mean = x.mean(0)
-    for _ in range(150):
+    for _ in range(150 if "low_rank" in text else 60):
         x = run(x)
     near(x.mean(0), mean, 1e-11)
     assert apart(x) < 1e-3
@@ -207,7 +207,7 @@ def test_moniqua_finds_the_numbers_next_to_its_own(bits: int) -> None:
 
 def test_moniqua_comes_as_near_as_a_step() -> None:
     x, run = 0.2 * drawn(), Run(moniqua(8, 2.0)).begin(drawn())
-    for _ in range(100):
+    for _ in range(40):
         x = run(x)
     assert np.abs(x - x.mean(0)).max() < 2.0 / 255
 

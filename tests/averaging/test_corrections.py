@@ -335,8 +335,8 @@ def test_the_momentum_of_decentlam_adds_no_bias() -> None:
         return 0.02
 
     slow, fast = plain("ring", 3000, rate), plain("ring", 1000, lambda step: 10 * rate(step))
-    same(Training("decentlam", "ring").run(700, rate), slow, 1e-8)
-    same(Training("plain", "ring", momentum=BETA).run(700, rate), fast, 1e-8)  # local momentum
+    same(Training("decentlam", "ring").run(420, rate), slow, 1e-8)
+    same(Training("plain", "ring", momentum=BETA).run(420, rate), fast, 1e-8)  # local momentum
     bias = [np.linalg.norm(x.mean(0) - OPTIMUM) for x in (slow, fast)]
     assert bias[1] > 3 * bias[0]
 

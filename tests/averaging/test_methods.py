@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from functools import cache
 
 import pytest
 import torch
@@ -38,11 +39,14 @@ FLOORS = {
     "random_k": 0.6,
     "top_k": 0.02,
 }
+# Rounds in which a method reaches its floor on any topology here; 40 for the others.
+ROUNDS = {"blend": 110, "choco": 200, "d2": 200, "decentlam": 150, "low_rank": 150, "top_k": 200}
 # Workers here are further apart than in training.
 TEXTS = {"moniqua": "moniqua(8, 24)", "blend": "blend(2, 0.25)"}
 CARRYING = {"scalecom"}  # what was not sent is in no worker's parameters: the mean of both is kept
 
 
+@cache
 def build(name: str) -> Averaging:
     return build_method(TEXTS.get(name, name))
 
@@ -157,7 +161,7 @@ def test_workers_come_together(name: str, topology: str) -> None:
     x = torch.randn(WORKERS, 300, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
     mean, start = x.mean(0), float((x - x.mean(0)).norm())
     state = prepared(name, torch.zeros_like(x), rounds, x)
-    for step in range(200):
+    for step in range(ROUNDS.get(name, 40)):
         land(name, x, rounds, state, step)
     assert torch.allclose(mean_of(name, x, state), mean, atol=1e-11, rtol=0)
     assert float((x - x.mean(0)).norm()) < FLOORS.get(name, 1e-6) * start

@@ -16,7 +16,7 @@ from tests.engine.cases import OPTIMIZERS, pairs, parameters, train_one, train_s
 from tests.engine.launches import shared_transport
 from tests.processes import run
 
-STEPS, WORKERS = 8, 4
+WORKERS = 4
 ORDERS = ("awc", "atc", "cta")
 SERVED = [name for name, entry in TABLE.items() if entry.serves(WORKERS)]
 CASES = [
@@ -30,6 +30,11 @@ def build(name: str) -> Topology:
     return pairs(WORKERS) if name == "pairs" else build_topology(name, WORKERS)
 
 
+def count_steps(name: str) -> int:
+    """More than a period, and more than the three steps that accumadamw accumulates."""
+    return min(8, max(4, (build(name).period or 3) + 2))
+
+
 def one_worker(worker: int) -> list[list[Tensor]]:
     results = []
     for topology, cases in groupby(CASES, key=lambda case: case[0]):
@@ -38,7 +43,7 @@ def one_worker(worker: int) -> list[list[Tensor]]:
             for _, order, name in cases:
                 params = [torch.nn.Parameter(p) for p in parameters()]
                 optimizer = decentralize(OPTIMIZERS[name](params), build(topology), order=order, **how)
-                train_one(params, optimizer, STEPS, worker)
+                train_one(params, optimizer, count_steps(topology), worker)
                 results.append([p.detach().clone() for p in params])
                 gossip(optimizer).retire()
     return results
@@ -53,7 +58,7 @@ def simulated(topology: str, order: str, name: str) -> list[Tensor]:
         model=torch.nn.Module(),
         transport=Memory(WORKERS),
     )
-    train_stacked(params, optimizer, STEPS, WORKERS)
+    train_stacked(params, optimizer, count_steps(topology), WORKERS)
     return [p.detach().clone() for p in params]
 
 

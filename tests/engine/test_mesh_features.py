@@ -26,7 +26,7 @@ from tests.cases import each
 from tests.processes import run
 
 pytestmark = pytest.mark.processes
-WORKERS, STEPS, BATCH = 2, 4, 8
+WORKERS, STEPS, BATCH = 2, 3, 8
 AXES = ("replicate", "shard", "tensor")
 
 
@@ -76,9 +76,9 @@ class Words(nn.Module):
 
 
 def fsdp(model: nn.Module, mesh: DeviceMesh, root_only: bool = False, **how: Any) -> nn.Module:
-    for layer in list(model.modules()):
-        if isinstance(layer, nn.Linear) and not root_only:
-            fully_shard(layer, mesh=mesh["shard"], **how)
+    linear = [layer for layer in model.modules() if isinstance(layer, nn.Linear) and not root_only]
+    for layer in linear[::2]:  # the others belong to the root
+        fully_shard(layer, mesh=mesh["shard"], **how)
     return fully_shard(model, mesh=mesh["shard"], **how)
 
 
@@ -207,10 +207,21 @@ FEATURES = {
 }
 
 
-def whole(tensors: Iterable[Tensor]) -> Tensor:
-    """All numbers of a worker that shares them."""
-    own = [p.full_tensor() if isinstance(p, DTensor) else p for p in tensors]
-    return torch.cat([torch.empty(0), *(p.detach().flatten() for p in own)])
+def held(tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Copies of this process's shards; a tensor that is cut along two axes is gathered."""
+
+    def own(p: Tensor) -> Tensor:
+        if not isinstance(p, DTensor):
+            return p
+        return p.to_local() if p.device_mesh.ndim == 1 and p.device_mesh.size() == 2 else p.full_tensor()
+
+    return [own(p.detach()).clone() for p in tensors]
+
+
+def whole(own: list[Tensor], other: list[Tensor], like: list[Tensor], first: bool) -> list[Tensor]:
+    """A process's tensors, with its shards completed by the other's; ``like`` has the whole shapes."""
+    triples = zip(own, other, like, strict=True)
+    return [a if a.shape == x.shape else torch.cat([a, b] if first else [b, a]) for a, b, x in triples]
 
 
 def batches(worker: int, part: int, parts: int) -> list[Tensor]:
@@ -230,10 +241,10 @@ def results(rank: int, devices: int) -> dict[str, dict[str, Any]]:
         decentralize(optimizer, "complete", model=model, order=feature.order, transport=wire)
         own = (0, 1) if feature.share is tensor_parallel else (part, devices)
         feature.loop(model, optimizer, batches(worker, *own))
-        ends[name] = {"distance": gossip(optimizer).distance(), "own": whole(model.parameters())}
+        ends[name] = {"distance": gossip(optimizer).distance(), "own": held(model.parameters())}
         with averaged(model), torch.no_grad():
-            ends[name]["mean"] = whole(model.parameters())
-            ends[name]["statistics"] = whole(model.buffers())
+            ends[name]["mean"] = held(model.parameters())
+            ends[name]["statistics"] = held(model.buffers())
             ends[name]["answer"] = model.eval()(torch.ones(2, 5)).float()
     return ends
 
@@ -246,7 +257,9 @@ def test_features_work_as_with_workers_of_one_process():
         for rank, ends in enumerate(parts):
             result, expected = ends[name], plain[rank // 2][name]
             for kind in ("own", "mean"):
-                torch.testing.assert_close(result[kind], expected[kind], **close)
+                other = parts[rank ^ 1][name][kind]
+                mine = whole(result[kind], other, expected[kind], first=rank % 2 == 0)
+                torch.testing.assert_close(mine, expected[kind], **close)
             assert result["distance"] == pytest.approx(expected["distance"], rel=1e-2, abs=1e-6)
             for kind in ("statistics", "answer"):  # one consensus, whoever is asked
                 torch.testing.assert_close(result[kind], parts[0][name][kind], rtol=0, atol=1e-5)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from hf_decentral.topology import build
 from hf_decentral.transport import Memory, Processes, Send
 from hf_decentral.transport.background import BackgroundThread
 from tests import allocations
+from tests.engine.launches import run_among
 from tests.processes import outcomes, run
 
 LAYOUTS = {
@@ -58,11 +60,17 @@ def one_worker(worker: int, hosts: tuple[int, ...]) -> list[Any]:
     return all_rounds(Processes(20), hosts, lambda payload: payload[worker : worker + 1].clone())
 
 
+@cache
+def on_processes(hosts: tuple[int, ...]) -> list[Any]:
+    return run(len(hosts), one_worker, hosts)
+
+
+@pytest.mark.processes
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_processes_give_the_values_and_bytes_of_the_simulator(layout: str) -> None:
     hosts = LAYOUTS[layout]
     here = all_rounds(Memory(len(hosts)), hosts, lambda payload: payload)
-    there = run(len(hosts), one_worker, hosts)
+    there = on_processes(hosts)
     for k, (dtype, length, step, expected, sent) in enumerate(here):
         close = {torch.float32: 1e-6, torch.float64: 1e-14, torch.bfloat16: 2e-2}[dtype]
         for worker in range(len(hosts)):
@@ -75,10 +83,11 @@ def test_processes_give_the_values_and_bytes_of_the_simulator(layout: str) -> No
             assert sum(values[k][4] for values in there) / len(hosts) == pytest.approx(sent)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("layout", ["2x2", "2x3"])
 def test_both_hosts_hold_one_average_to_the_last_bit(layout: str) -> None:
     hosts = LAYOUTS[layout]
-    there = run(len(hosts), one_worker, hosts)
+    there = on_processes(hosts)
     for values in zip(*there, strict=True):
         assert all(torch.equal(value[3], values[0][3]) for value in values)
 
@@ -119,7 +128,7 @@ def test_one_copy_of_the_parameters_leaves_a_host(layout: str, length: int) -> N
 def equal_half(worker: int, dtype: torch.dtype) -> Tensor:
     x = torch.nn.Parameter(torch.full((70,), 1.1, dtype=dtype))
     optimizer = decentralize(torch.optim.SGD([x], lr=0.0), "hierarchical", hosts=LAYOUTS["2x3"])
-    for _ in range(100):
+    for _ in range(10):  # a round that changes no bit is followed by the same
         x.grad = torch.zeros_like(x)
         optimizer.step()
     gossip(optimizer).combine()
@@ -128,7 +137,7 @@ def equal_half(worker: int, dtype: torch.dtype) -> Tensor:
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_equal_workers_in_half_precision_do_not_drift(dtype: torch.dtype) -> None:
-    for x in run(6, equal_half, dtype):
+    for x in run_among([torch.bfloat16, torch.float16], 6, equal_half, dtype):
         assert torch.equal(x, torch.full((70,), 1.1, dtype=dtype))
 
 
