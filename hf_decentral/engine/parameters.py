@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from math import prod
+from math import isfinite, prod
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import torch
@@ -122,4 +122,5 @@ def all_finite(tensors: list[Tensor]) -> bool:
     dense = [t._values() if t.is_sparse else t for t in tensors if t.numel()]
     # The Euclidean norm is nine times faster than the maximum norm, but may overflow on finite values.
     norms = torch._foreach_norm(dense) if dense else ()
-    return all(bool(n.isfinite()) or bool(t.isfinite().all()) for n, t in zip(norms, dense, strict=True))
+    finite = (isfinite(n.item()) if type(n) is Tensor else bool(n.isfinite()) for n in norms)
+    return all(ok or bool(t.isfinite().all()) for ok, t in zip(finite, dense, strict=True))
