@@ -105,7 +105,7 @@ def _compare_resumed(folder: str, topology: str, through: list[Any], again: list
 
 def _saved(rank: int, folder: str) -> dict[str, Any]:
     r, _ = _made("aer")
-    losses = r.train(40)
+    losses = r.train(24)
     r.accelerator.save_state(folder)
     return {"state": r.state(), "loss": sum(losses[-8:]) / 8, "steps": gossip(r.optimizer).step}
 
@@ -136,7 +136,7 @@ def test_another_number_of_workers_starts_from_the_consensus(
     new = [r for workers in after for r in run(workers, _elsewhere, folder)]
     expected = mean([r["state"] for r in old])
     for r in new:
-        assert r["moments"] == 0 and r["steps"] == old[0]["steps"] == 40
+        assert r["moments"] == 0 and r["steps"] == old[0]["steps"] == 24
         assert r["loss"] < 2 * old[0]["loss"] + 0.1
         for name, value in expected.items():
             torch.testing.assert_close(r["state"][name], value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 
 import pytest
@@ -14,7 +15,7 @@ from hf_decentral.topology import build as build_topology
 from tests.plugin.loops import accelerator, data, model
 from tests.processes import run
 
-EPOCHS, WORKERS = 5, 4  # of four steps; the rarest rounds come after 16
+WORKERS = 4  # so an epoch has four steps
 REAL = [name for name, algorithm in TABLE.items() if not algorithm.alone]
 
 
@@ -23,6 +24,10 @@ def trained(worker: int) -> dict[str, tuple[list[float], float, float]]:
 
     values = {}
     for name in REAL:
+        gc.collect()  # releases the process groups of earlier algorithms, whose threads poll
+        # At least two periods, but one for the rarest rounds, which come after 16 steps.
+        period = 4 if name == "dreamddp" else TABLE[name].period  # its averaging has the period
+        epochs = 2 if period == 1 else 3 if period <= 5 else 5
         accelerate = accelerator()
         topology = "ring" if build(name).takes_any_topology else None
         plugin = DecentralizedPlugin(topology, algorithm=name).attach(accelerate)
@@ -31,7 +36,7 @@ def trained(worker: int) -> dict[str, tuple[list[float], float, float]]:
         loader = torch.utils.data.DataLoader(data(), batch_size=4)
         net, optimizer, loader = accelerate.prepare(net, optimizer, loader)
         losses = []
-        for _ in range(EPOCHS):
+        for _ in range(epochs):
             for x, y in loader:
                 loss = (net(x) - y).square().mean()
                 accelerate.backward(loss)

@@ -379,6 +379,7 @@ def check_contract(rank, folder, name):
     Path(folder, str(rank)).mkdir()
     os.chdir(Path(folder, str(rank)))
     for clause in CONTRACT:
+        gc.collect()  # releases the process groups of earlier clauses, whose threads poll
         clause(rank, HANDLERS[name])
 
 

@@ -53,14 +53,20 @@ class Loop:
     """A training loop as people write them, on batches that a worker's processes share."""
 
     def __init__(
-        self, rank: int, devices: int, topology: str = "ring", width: int = 16, **settings: Any
+        self,
+        rank: int,
+        devices: int,
+        topology: str = "ring",
+        width: int = 16,
+        layers: int = 2,
+        **settings: Any,
     ) -> None:
         self.worker, self.part = divmod(rank, devices)
         self.devices = devices
         self.accelerator = accelerator(2, devices)
         self.plugin = DecentralizedPlugin(topology, **settings).attach(self.accelerator)
         torch.manual_seed(rank)  # the workers begin with worker 0's weights all the same
-        model = GPT2LMHeadModel(GPT2Config.from_dict(CONFIG.to_dict() | {"n_embd": width}))
+        model = GPT2LMHeadModel(GPT2Config.from_dict(CONFIG.to_dict() | {"n_embd": width, "n_layer": layers}))
         optimizer = self.plugin.optimizer(model, "adamw", lr=1e-2, weight_decay=0.0)
         self.model, self.optimizer = self.accelerator.prepare(model, optimizer)
         self.step = 0
@@ -180,7 +186,7 @@ def test_gradients_travel_in_codes_between_workers(tmp_path: Path):
 
 
 def resumed_reducing(rank: int, devices: int, averaging: str, folder: str) -> torch.Tensor:
-    loop = Loop(rank, devices, "allreduce", averaging=averaging, hosts=2, workers_per_host=devices)
+    loop = Loop(rank, devices, "allreduce", layers=1, averaging=averaging, hosts=2, workers_per_host=devices)
     loop.accelerator.load_state(folder)
     weights = loop.weights()
     loop.train(1)  # the moments fit too
@@ -204,7 +210,7 @@ def test_all_reduce_goes_on_from_what_others_saved(tmp_path: Path):
 
 
 def trained_plainly(rank: int, devices: int, folder: str) -> torch.Tensor:
-    loop = Loop(rank, devices, "allreduce")
+    loop = Loop(rank, devices, "allreduce", layers=1)
     loop.train(2)
     loop.accelerator.save_state(folder)
     return loop.weights()

@@ -15,7 +15,7 @@ from hf_decentral.plugin import auto
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.timing import Recommendation
 from hf_decentral.trainer import DecentralizedTrainingArguments
-from tests.processes import run
+from tests.processes import run, run_cases
 from tests.trainer.runs import Replicas, settings, trainer, weights
 
 pytestmark = pytest.mark.processes
@@ -50,6 +50,7 @@ def test_it_chooses_tells_and_resumes_bit_for_bit(tmp_path: Path) -> None:
     whole = run(2, _seen, str(tmp_path / "whole"), None, "ring")
     for r in whole:
         assert r["topology"] == "ring" and r["told"] == [(TRIAL_STEPS, "ring")]
+    cases = {}
     for at, choice in ((4, "ring"), (TRIAL_STEPS + 1, "complete")):  # the other choice is asked for no more
         folder = tmp_path / "whole" / f"checkpoint-{at}"
         manifest = json.loads((folder / "decentral.json").read_text())
@@ -57,7 +58,9 @@ def test_it_chooses_tells_and_resumes_bit_for_bit(tmp_path: Path) -> None:
             ("ring", "int4") if at > TRIAL_STEPS else ("auto", "plain")
         )
         shutil.copytree(folder, tmp_path / str(at) / folder.name)
-        for before, after in zip(whole, run(2, _seen, str(tmp_path / str(at)), True, choice), strict=True):
+        cases[at] = str(tmp_path / str(at)), True, choice
+    for at, again in run_cases(2, _seen, cases).items():
+        for before, after in zip(whole, again, strict=True):
             assert after["topology"] == "ring" and _same(before, after, at), at
 
 

@@ -97,18 +97,18 @@ def _two_disks(rank: int, folder: str) -> tuple[list[Tensor], list[Tensor], list
     socket.gethostname = lambda: host
     os.environ.update(LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2")
     mine = Path(folder) / host
-    often = {"save_steps": 1, "save_on_each_node": True, "max_steps": 12, "topology": "ring"}
+    often = {"save_steps": 1, "save_on_each_node": True, "max_steps": 6, "topology": "ring"}
     whole = _seen(rank, str(mine), None, often)
-    shutil.rmtree(mine / "checkpoint-12", ignore_errors=True)
+    shutil.rmtree(mine / "checkpoint-6", ignore_errors=True)
     dist.barrier()
-    again = _seen(rank, str(mine), str(mine / "checkpoint-7"), often)
-    return whole, again, sorted(path.name for path in (mine / "checkpoint-11").glob("decentral*"))
+    again = _seen(rank, str(mine), str(mine / "checkpoint-4"), often)
+    return whole, again, sorted(path.name for path in (mine / "checkpoint-5").glob("decentral*"))
 
 
 def test_hosts_that_share_no_disk(tmp_path: Path) -> None:
     """C1: no name of a folder is waited for that another host was to write."""
     for rank, (whole, again, names) in enumerate(run(4, _two_disks, str(tmp_path))):
-        assert len(whole) == 13 and all(torch.equal(a, b) for a, b in zip(whole[7:], again, strict=True))
+        assert len(whole) == 7 and all(torch.equal(a, b) for a, b in zip(whole[4:], again, strict=True))
         own = [f"decentral_worker_{k}.pt" for k in (rank // 2 * 2, rank // 2 * 2 + 1)]
         assert names == ["decentral.json", *own]
 

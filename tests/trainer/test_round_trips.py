@@ -1,9 +1,8 @@
 """A Trainer's step overlaps as the benchmark's does, and waits for no ring of all workers."""
 
-import time
-
 import pytest
 import torch
+import torch.distributed as dist
 from torch.profiler import ProfilerActivity, profile
 
 from hf_decentral.errors import PeerLost
@@ -56,11 +55,13 @@ def test_token_counts_and_small_values_go_directly_to_every_worker(workers):
 def _stalled(rank, folder):
     own = trainer(folder, comm_timeout=8, **QUANTIZED)
     own.train()
+    store = dist.distributed_c10d._get_default_store()
     if rank:
-        time.sleep(12)  # its data loader hangs
+        store.wait(["gave up"])  # its data loader hangs
         return None
     with pytest.raises(PeerLost, match="of 8 s") as lost:
         own.get_batch_samples(iter([Rows()[:2]]), 1, torch.device("cpu"))
+    store.set("gave up", "")
     return lost.value.workers
 
 
