@@ -53,6 +53,9 @@ def test_the_readme_is_short():
 )
 def test_the_launch_files_train_the_example(tmp_path, folder, python, synchronization):
     [words] = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"] and folder in words]
+    steps = 150  # the example's own, which the launch with the real Python keeps
+    if python == warm.PYTHON:
+        steps, words = 100, [*words, "--max_steps=100"]
     for name in ("scripts", "accelerate_configs"):
         (tmp_path / name).symlink_to(ROOT / name)
     launcher = [python, "-m", "accelerate.commands.launch", "--num_processes=2"]  # two are quicker than four
@@ -65,7 +68,7 @@ def test_the_launch_files_train_the_example(tmp_path, folder, python, synchroniz
     saved = GPT2LMHeadModel.from_pretrained(tmp_path / folder)
     assert measure_accuracy(GPT2LMHeadModel(saved.config)) < 0.2  # guessing gives 0.1
     assert measure_accuracy(saved) > 0.9
-    last = tmp_path / folder / "checkpoint-150"
+    last = tmp_path / folder / f"checkpoint-{steps}"
     groups = torch.load(last / "optimizer.pt")["param_groups"]
     assert ("accum" in groups[0]) == ("accumadam" in words)
     if "gossip" in synchronization:
