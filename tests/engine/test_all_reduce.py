@@ -37,7 +37,7 @@ def trained(rank: int, code: str, hosts: tuple[int, ...] | None) -> tuple[torch.
         coded.attach(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     draw = torch.Generator().manual_seed(rank)
-    for _ in range(16):
+    for _ in range(8):
         x = torch.randn(16, 24, generator=draw)
         optimizer.zero_grad()
         nn.functional.mse_loss(model(x), x[:, :1] * x[:, 1:2]).backward()
@@ -53,7 +53,7 @@ def beside_exact(
 
 
 LAYOUTS = [None, (0, 0, 1, 1), (0, 0, 0, 1)]
-MOST = {"int8": 8e-4, "int4": 1.2e-2}
+MOST = {"int8": 4e-4, "int4": 6e-3}
 
 
 @pytest.mark.parametrize("hosts", LAYOUTS)

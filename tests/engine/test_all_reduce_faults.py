@@ -64,8 +64,8 @@ def small_beside_large(rank, code):
     columns = pair.repeat(SIDE, SIDE // 2)
     gradients = pair, columns, columns.T, columns * columns.T, pair.repeat(SIDE, 64, 2, 1)
     model, _ = wrapped(code, Given(*(g.shape for g in gradients)))
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.025, eps=1e-12)
-    for _ in range(40):
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.04, eps=1e-12)
+    for _ in range(25):
         mean_of(model, *gradients)
         optimizer.step()
     return nn.utils.parameters_to_vector(model.parameters()).detach()

@@ -20,7 +20,7 @@ from tests.processes import run
 
 pytestmark = pytest.mark.processes
 RANKS = range(4)
-STEPS = 12
+STEPS = 6
 
 
 def network(seed: int = 0, bias: bool = True, code: str = "int4") -> nn.Sequential:
@@ -90,7 +90,7 @@ def sent_unsharded(rank: int, code: str, steps: int) -> int:
     return coded.sent_bytes
 
 
-FOLLOWING = [("int8", [0, 1], 6e-4), ("int4", [0, 1], 9e-3), ("int8", [0, 0, 1, 1], 6e-4)]
+FOLLOWING = [("int8", [0, 1], 3e-4), ("int4", [0, 1], 4.5e-3), ("int8", [0, 0, 1, 1], 3e-4)]
 
 
 @pytest.mark.parametrize(("code", "hosts", "most"), FOLLOWING)
