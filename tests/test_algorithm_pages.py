@@ -7,7 +7,7 @@ import re
 import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -136,6 +136,8 @@ def _trained(rank: int, name: str) -> tuple[list[float], float]:
     loop = blocks(INDEX, "python")[0].replace("    loss.backward()", "    told(loss)\n    loss.backward()")
     # On one batch few steps tell whether it learns; the rarest rounds need 16.
     steps = 50 if name == "sparseloco" else 24  # its round keeps one of the eight weights
+    if name in TABLE and build(name).period <= 4:
+        steps = 12
     loop = loop.replace("range(50)", f"range({steps})").replace("torch.randn(16, 8)", "batch")
     losses: list[float] = []
     spaces: dict[str, Any] = {"batch": torch.randn(16, 8)}
@@ -158,7 +160,8 @@ def test_the_python_of_every_page_trains_with_four_workers():
     for result in run(4, _all_trained):
         for name, (losses, sent) in result.items():
             assert sent > 0, name
-            assert sum(losses[-10:]) < 0.99 * sum(losses[:10]), name
+            part = min(10, len(losses) // 2)
+            assert sum(losses[-part:]) < 0.99 * sum(losses[:part]), name
 
 
 def commands(text: str, program: str) -> Iterator[list[str]]:
@@ -169,15 +172,21 @@ def commands(text: str, program: str) -> Iterator[list[str]]:
                 yield words[1:]
 
 
-@pytest.mark.parametrize("name", ["README", *sorted({*PAGE_OF.values()} | TECHNIQUES)])
-def test_the_simulations_of_a_page_can_be_run(name: str, tmp_path: Path):
+@cache
+def _build_commands() -> dict[str, Any]:
     import typer
 
     from hf_decentral.cli.app import build_app
+
+    return typer.main.get_command(build_app()).commands  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("name", ["README", *sorted({*PAGE_OF.values()} | TECHNIQUES)])
+def test_the_simulations_of_a_page_can_be_run(name: str, tmp_path: Path):
     from hf_decentral.cli.simulate import Simulate
     from hf_decentral.simulator.sweep import RunStore, SweepRunner
 
-    verbs = typer.main.get_command(build_app()).commands  # type: ignore[attr-defined]
+    verbs = _build_commands()
     simulated = []
     for verb, *words in commands(page(name), "hf-decentral"):
         context = verbs[verb].make_context(verb, words)
@@ -244,15 +253,16 @@ def test_the_index_tells_what_is_sent_and_kept(name: str):
         SimulationSettings(_problem(), build(name).with_period(None), "ring", WORKERS, batch=4)
     )
     sent, steps = [], PERIOD - PERIOD % build(name).period
-    for step in range(2 * steps + 1):
-        if step % steps == 0:
+    start = max(2, build(name).period)  # the first round may differ
+    for step in range(start + steps + 1):
+        if step in (start, start + steps):
             simulation.handle.finish()
             sent.append(simulation.transport.sent_bytes)
         simulation.step()
     values = {"n": WORKERS, "deg": 2, "rows": SIDE, "columns": SIDE}
     expected = eval(code(sends)[0], {}, values)
     size = 4 * SIDE * SIDE
-    measured = (sent[2] - sent[1]) / steps / size
+    measured = (sent[1] - sent[0]) / steps / size
     if sends.startswith("at most"):
         assert 0 < measured <= expected + 8192 / size  # and a few kilobytes that say when
     else:

@@ -6,6 +6,7 @@ import cmath
 import copy
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
+from functools import cached_property
 from itertools import chain
 from typing import Any
 
@@ -56,7 +57,6 @@ class WorkerGradientComputer:
         self._losses = torch.zeros(shards.workers)
         self.bad: list[int] = []  # workers whose loss or gradient was not finite in the last call
         _check_buffers_unchanged(self._model, problem.train[0][: min(2, problem.samples)])
-        self.worker_bytes = self._measure_memory_per_worker()
         self.chunk = chunk or max(1, min(shards.workers, CHUNK_BYTES // max(1, self.worker_bytes)))
 
     def __call__(self, step: int, absent: Collection[int] = ()) -> Tensor:
@@ -147,9 +147,10 @@ class WorkerGradientComputer:
         outputs = functional_call(self._model, (params, self._fixed), (inputs,))
         return self._loss(outputs, targets)
 
-    def _measure_memory_per_worker(self) -> int:
-        """Return the total bytes that one worker's forward and backward pass allocate, an upper bound on its
-        peak memory.
+    @cached_property
+    def worker_bytes(self) -> int:
+        """The total bytes that one worker's forward and backward pass allocate, an upper bound on its peak
+        memory. A resumed run knows its chunk, and needs no trial pass.
         """
         samples = self._shards.draw_batch(0, self._batch)[:1]
         own = {name: p.detach()[:1] for name, p in self._params.items()}

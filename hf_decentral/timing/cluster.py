@@ -58,7 +58,8 @@ def _draw_step_uniforms(seed: int, steps: int, workers: int, purpose: RandomStre
 
 def draw_uniform(seed: int, step: int, worker: int, purpose: RandomStream) -> float:
     """Return one worker's uniform random number in (0, 1), determined by seed, step and purpose."""
-    return float(draw_uniforms(seed, step, worker + 1, purpose)[worker])
+    workers = 64 * (worker // 64 + 1)  # so that the workers of a step share a cached draw
+    return float(draw_uniforms(seed, step, workers, purpose)[worker])
 
 
 _NUMBER = r"(?:\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)"
