@@ -10,8 +10,10 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache
 from itertools import groupby
+from pathlib import Path
 from types import CodeType, FunctionType
 
 import pytest
@@ -90,11 +92,33 @@ def functions(item: pytest.Item) -> list[object]:
     return [getattr(item, "function", None), *(fixture.func for result in fixtures for fixture in result)]
 
 
+def compile_share_of_tests(config: pytest.Config) -> None:
+    """Rewrite the asserts of this lane's share of the test files, so that the other lanes find them compiled.
+
+    In a new checkout, every lane would otherwise compile every file, all at the same time. This uses pytest's
+    internals; where they have changed, collection compiles the files as usual.
+    """
+    lane, lanes = int(config.workerinput["workerid"].removeprefix("gw")), config.workerinput["workercount"]
+    if sys.dont_write_bytecode or config.getoption("assertmode") != "rewrite":
+        return
+    with suppress(Exception):  # collection also reports a file that does not compile
+        from _pytest.assertion import rewrite
+
+        for path in sorted(Path(__file__).parent.rglob("test_*.py"))[lane::lanes]:
+            compiled = rewrite.get_cache_dir(path) / (path.stem + rewrite.PYC_TAIL)
+            if not compiled.exists():
+                compiled.parent.mkdir(parents=True, exist_ok=True)
+                stamp, code = rewrite._rewrite_test(path, config)
+                rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, stamp, compiled)
+
+
 @pytest.hookimpl(wrapper=True)
-def pytest_collection() -> Iterator[None]:
+def pytest_collection(session: pytest.Session) -> Iterator[None]:
     """Keep the garbage collector away from the million objects that the imports create."""
     gc.disable()
     try:
+        if hasattr(session.config, "workerinput"):
+            compile_share_of_tests(session.config)
         return (yield)
     finally:
         gc.freeze()
