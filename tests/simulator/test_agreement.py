@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from contextlib import suppress
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 import pytest
@@ -24,10 +25,12 @@ WORKERS, STEPS, PERIOD = 4, 7, 3
 SYNCHRONOUS = [name for name in algorithms.names() if not algorithms.build(name).alone]
 
 
+@cache
 def problem() -> Problem:
-    return problems.build("logistic", 6, samples=100, batch=3, dtype=torch.float64)
+    return problems.build("logistic", 6, samples=100, valid=1, batch=3, dtype=torch.float64)
 
 
+@cache
 def poisoned() -> Problem:
     """The same with samples that are no numbers; each worker draws some now and then."""
     given = problem()
@@ -45,6 +48,7 @@ def setup(name: str, topology: str, whole: bool = True) -> SimulationSettings:
     return SimulationSettings(given, rare, topology, WORKERS, 3, seed=2, skew=0.3, skip=not whole)
 
 
+@cache
 def fitting(topology: str) -> list[str]:
     """The algorithms that run on a topology."""
     results = []
