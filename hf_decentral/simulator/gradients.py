@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import cmath
 import copy
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
+from functools import cached_property
 from itertools import chain
 from typing import Any
 
@@ -55,7 +57,6 @@ class WorkerGradientComputer:
         self._losses = torch.zeros(shards.workers)
         self.bad: list[int] = []  # workers whose loss or gradient was not finite in the last call
         _check_buffers_unchanged(self._model, problem.train[0][: min(2, problem.samples)])
-        self.worker_bytes = self._measure_memory_per_worker()
         self.chunk = chunk or max(1, min(shards.workers, CHUNK_BYTES // max(1, self.worker_bytes)))
 
     def __call__(self, step: int, absent: Collection[int] = ()) -> Tensor:
@@ -72,7 +73,8 @@ class WorkerGradientComputer:
                 bad = [rows.start + row for row in _find_non_finite_workers(losses, grads)]
                 for name, grad in grads.items():
                     self._get_or_create_grad(name)[rows].copy_(grad)
-                    self._get_or_create_grad(name)[[*bad, *absent]] = 0.0
+                    if bad or absent:
+                        self._get_or_create_grad(name)[[*bad, *absent]] = 0.0
                 self.bad += [worker for worker in bad if worker not in absent]
         return self._losses
 
@@ -151,9 +153,10 @@ class WorkerGradientComputer:
         outputs = functional_call(self._model, (params, self._fixed), (inputs,))
         return self._loss(outputs, targets)
 
-    def _measure_memory_per_worker(self) -> int:
-        """Return the total bytes that one worker's forward and backward pass allocate, an upper bound on its
-        peak memory.
+    @cached_property
+    def worker_bytes(self) -> int:
+        """The total bytes that one worker's forward and backward pass allocate, an upper bound on its peak
+        memory. A resumed run knows its chunk, and needs no trial pass.
         """
         samples = self._shards.draw_batch(0, self._batch)[:1]
         own = {name: p.detach()[:1] for name, p in self._params.items()}
@@ -173,6 +176,8 @@ class WorkerGradientComputer:
 
 def _find_non_finite_workers(losses: Tensor, grads: dict[str, Tensor]) -> list[int]:
     """Return the indices of the workers whose loss or gradient has a NaN or infinity."""
+    if cmath.isfinite(sum((grad.sum() for grad in grads.values()), losses.sum()).item()):
+        return []  # any NaN or infinity would show in the sum
     wrong = ~losses.isfinite()
     for grad in grads.values():
         # The norm is much faster than isfinite(), but may overflow, so suspects are checked again below.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property, lru_cache
 from itertools import pairwise
@@ -50,9 +50,16 @@ def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStreamId) -
     return fractions
 
 
+@lru_cache(maxsize=16)
+def _draw_step_uniforms(seed: int, steps: int, workers: int, purpose: RandomStreamId) -> Vector:
+    """Return :func:`draw_uniforms` of the first ``steps`` steps, ``[steps, W]``; do not modify it."""
+    return np.array([draw_uniforms(seed, step, workers, purpose) for step in range(steps)])
+
+
 def draw_uniform(seed: int, step: int, worker: int, purpose: RandomStreamId) -> float:
     """Return one worker's uniform random number in (0, 1), determined by seed, step and purpose."""
-    return float(draw_uniforms(seed, step, worker + 1, purpose)[worker])
+    workers = 64 * (worker // 64 + 1)  # so that the workers of a step share a cached draw
+    return float(draw_uniforms(seed, step, workers, purpose)[worker])
 
 
 _NUMBER = r"(?:\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)"
@@ -242,12 +249,29 @@ class Cluster:
 
     def seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
         """Draw each worker's random compute time for a step, ``[W]`` in seconds."""
-        times = self.distribution.quantile(
-            self._correlate_quantiles(draw_uniforms(seed, step, workers, RandomStreamId.COMPUTE), step, seed)
-        )
+        own = draw_uniforms(seed, step, workers, RandomStreamId.COMPUTE)
+        return self._convert_to_seconds(self._correlate_quantiles(own, step, seed))
+
+    def draw_step_seconds(self, workers: int, steps: int, seed: int = 0) -> Vector:
+        """Draw :meth:`seconds` for the first ``steps`` steps at once, ``[steps, W]``."""
+        quantiles = _draw_step_uniforms(seed, steps, workers, RandomStreamId.COMPUTE)
+        if self.correlation:
+            quantiles = self._mix_quantiles(
+                quantiles, _draw_step_uniforms(seed, steps, 1, RandomStreamId.COMMON)
+            )
+        return self._convert_to_seconds(quantiles)
+
+    def _convert_to_seconds(self, quantiles: Vector) -> Vector:
+        """Return the workers' compute times at the given probabilities, ``[..., W]``."""
+        times = self.distribution.quantile(quantiles)
         for worker, factor in self.slow.items():
-            times[worker] *= factor
+            times[..., worker] *= factor
         return times
+
+    @cached_property
+    def steady(self) -> Cluster:
+        """This cluster with every step taking the mean compute time."""
+        return replace(self, compute=f"{self.distribution.mean:.12g}", correlation=0.0)
 
     def draw_worker_seconds(self, worker: int, step: int, seed: int = 0) -> float:
         """Draw one worker's random compute time for a step, in seconds."""
@@ -263,12 +287,14 @@ class Cluster:
         """
         if not self.correlation:
             return quantiles
+        return self._mix_quantiles(quantiles, draw_uniforms(seed, step, 1, RandomStreamId.COMMON))
+
+    def _mix_quantiles(self, quantiles: Vector, common: Vector) -> Vector:
+        """Mix the uniform random numbers ``[..., 1]`` that all workers share into their own, ``[..., W]``."""
         import torch
 
-        common = normal_quantile(np.array([draw_uniform(seed, step, 0, RandomStreamId.COMMON)]))
-        mixed = (
-            math.sqrt(1 - self.correlation) * normal_quantile(quantiles)
-            + math.sqrt(self.correlation) * common
-        )
+        mixed = math.sqrt(1 - self.correlation) * normal_quantile(quantiles) + math.sqrt(
+            self.correlation
+        ) * normal_quantile(common)
         shared: Vector = torch.special.ndtr(torch.from_numpy(mixed)).numpy()
         return shared

@@ -226,7 +226,7 @@ def _build_quantized_all_reduce_method(profile: ClusterProfile, fmt: str) -> Syn
 
 def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:
     """Describe plain DDP for the step simulation, with 1 MiB buckets if those are faster than the default."""
-    even = replace(profile.cluster, compute=f"{profile.cluster.distribution.mean:.12g}", correlation=0.0)
+    even = profile.cluster.steady
     methods = SyncMethodSpec(), SyncMethodSpec(bucket_bytes=MIB)
     usual, small = (
         simulate_step_time(replace(profile, cluster=even), simulated, 3)[0] for simulated in methods

@@ -23,6 +23,7 @@ from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, Decentralize
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import MismatchError, PeerLost
+from hf_decentral.plugin import report
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.transport import lost, messages
 from tests.elastic import hosts
@@ -350,6 +351,7 @@ def a_lost_worker_is_named(rank, how):
     loop.plugin.gather(None)
     if rank == 1:
         os._exit(0)
+    report._PATIENCE_SECONDS = 0.0  # at exit, each earlier loop's report would wait for the lost worker
     for each in (loop, with_buffer, early):
         with pytest.raises(PeerLost) as error:
             each.train(range(3))
@@ -381,6 +383,7 @@ def check_contract(rank, folder, name):
     Path(folder, str(rank)).mkdir()
     os.chdir(Path(folder, str(rank)))
     for clause in CONTRACT:
+        gc.collect()  # releases the process groups of earlier clauses, whose threads poll
         clause(rank, HANDLERS[name])
 
 
