@@ -283,7 +283,9 @@ def interrupt_once(workers: int, step: int) -> None:
 
 
 def test_a_run_resumes_from_its_checkpoint(typed: Typed, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(LockstepSimulation, "step", Simulation.step)  # restored also if the test fails
+    monkeypatch.setattr(
+        LockstepSimulation, "step", LockstepSimulation.step
+    )  # restored also if the test fails
     lists = ("--algorithms", "accumadam", "--workers", "4", "--compute", "exponential(0.05, 0.05)")
     words = (*lists, "--steps", "10", "--record", "5", "--dim", "5", "--json", "a.json")
     assert typed(*words, "--output-dir", "whole")[0] == 0

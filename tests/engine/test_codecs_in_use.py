@@ -76,7 +76,7 @@ def test_processes_equal_the_simulator_to_the_last_bit() -> None:
 
 
 def adam_on_aer(averaging: str, transport: Any) -> tuple[list[Tensor], torch.optim.Optimizer]:
-    stack = (3,) if isinstance(transport, Memory) else ()
+    stack = (3,) if isinstance(transport, InMemoryTransport) else ()
     params = [torch.nn.Parameter(p.expand((*stack, *p.shape)).clone()) for p in parameters()]
     how = {"averaging": averaging, "transport": transport, "hosts": [0] * 3}
     return params, decentralize(torch.optim.Adam(params, lr=0.05), "aer", **how)

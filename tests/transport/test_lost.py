@@ -86,7 +86,7 @@ def test_a_process_that_shares_the_model_is_not_taken_for_the_worker_itself() ->
     assert "process of worker 0" in outcomes(2, lose_a_shard)[0].value
 
 
-def many_rounds(worker: int, topology: str, transport: Processes) -> float:
+def many_rounds(worker: int, topology: str, transport: ProcessTransport) -> float:
     x = torch.nn.Parameter(torch.full((64,), float(worker)))
     optimizer = decentralize(torch.optim.SGD([x], lr=0.0), topology, transport=transport)
     with torch.no_grad():
